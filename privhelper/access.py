@@ -8,7 +8,7 @@ table, so no other program can change or flush it. Later rules come from root (r
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.netlink import CREATE, Change, Netlink, attribute, nested
 
 # <linux/netfilter/nfnetlink.h> and <linux/netfilter/nf_tables.h>

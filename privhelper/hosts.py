@@ -43,7 +43,7 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 
 BANNER: Final = b"# ! managed automatically by wesher interface "
 OLD_BANNER: Final = b"# ! MANAGED AUTOMATICALLY !"  # the Go wesher 0.2's, whose lines the launcher removes

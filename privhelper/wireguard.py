@@ -4,6 +4,8 @@ Both describe a device with its private key first, and then its peers. Only the 
 is never stored or logged, and no exception quotes an answer. The methods of both devices raise OSError.
 """
 
+from __future__ import annotations
+
 import errno
 import os
 import re
@@ -12,12 +14,14 @@ import struct
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from privhelper.netlink import FAMILY, Netlink, attribute, attributes, nested, u32, unpack_int
-from privhelper.options import Pinned
-from privhelper.protocol import Peer
+
+if TYPE_CHECKING:
+    from wesher.warden.options import Pinned
+    from wesher.warden.protocol import Peer
 
 
 class Reading(NamedTuple):

@@ -18,7 +18,6 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from privhelper.protocol import Event, Op, Peer, Topic, encode_reply
 from security.fuzz import text_seeds
 from security.fuzz.targets import TARGETS, door, hosts, packet, state_file, stream
 from tests.lab.compression import compress
@@ -54,6 +53,7 @@ from wesher.common.wire.extensions import (
 from wesher.common.wire.keyring import Keyring
 from wesher.common.wire.limits import MAX_EXTENSION_MESSAGES
 from wesher.common.wire.messages import MessageType, PushPull
+from wesher.warden.protocol import Event, Op, Peer, Topic, encode_reply
 
 CORPUS = Path(__file__).parent / "corpus"
 GOLDEN = Path(__file__).parents[2] / "tests" / "golden"

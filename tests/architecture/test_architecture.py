@@ -31,7 +31,7 @@ HOMES = {  # a library, and the only modules that may import it
     "landlockpy": {"wesher.launcher.sandbox.landlock"},
     "cryptography": {"wesher.common.wire.keyring"},
     "nacl": {
-        "privhelper.owner",
+        "wesher.warden.owner",
         "wesher.admin.guests.link",
         "wesher.common.wire.envelope",
         "wesher.common.rpc.key_proof",

@@ -12,13 +12,13 @@ from ipaddress import ip_address, ip_network
 from typing import Protocol
 
 from privhelper import wireguard
-from privhelper.addressing import Address, Network
-from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import list_allowed_ips
+from privhelper.bounds import Address, Network
 from tests.lab.keys import public_key_of
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import Backend, parse_peers
+from wesher.warden.options import AcceptedSubnet, Pinned
+from wesher.warden.protocol import LEARNED, Peer
+from wesher.warden.rules import list_allowed_ips
 
 PORT = 51820
 KEEPALIVE = 25

@@ -13,22 +13,22 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 
-from privhelper.addressing import Address, Network
-from privhelper.host_networks import OwnRoutes
-from privhelper.lifetime import TunnelsLost
-from privhelper.mesh import CONFIRM_BY, Mesh
-from privhelper.names import Names
-from privhelper.options import AccessRule, Pinned
-from privhelper.protocol import Peer
-from privhelper.record import Record, RevokedKeys
-from privhelper.rules import PeerVerdict, Surroundings
-from privhelper.schedule import CHECK_INTERVAL_S
+from privhelper.bounds import Address, Network
 from privhelper.wireguard import Reading
 from tests.lab.keys import public_key_of
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.helper_process import encode_greeting
 from wesher.launcher.wireguard.link import WireGuardLink
+from wesher.warden.host_networks import OwnRoutes
+from wesher.warden.lifetime import TunnelsLost
+from wesher.warden.mesh import CONFIRM_BY, Mesh
+from wesher.warden.names import Names
+from wesher.warden.options import AccessRule, Pinned
+from wesher.warden.protocol import Peer
+from wesher.warden.record import Record, RevokedKeys
+from wesher.warden.rules import PeerVerdict, Surroundings
+from wesher.warden.schedule import CHECK_INTERVAL_S
 
 
 class Kernel:

@@ -16,10 +16,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from privhelper.access import AccessSets
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.netlink import Netlink, connect
-from privhelper.protocol import Peer
-from privhelper.rules import list_access_patterns
 from tests.lab import Node
 from tests.lab.namespaces import inside
 from wesher.common.config.changes import check_settings
@@ -28,6 +26,8 @@ from wesher.common.config.start_options import build_pinned
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import open_access_table
+from wesher.warden.protocol import Peer
+from wesher.warden.rules import list_access_patterns
 
 FIRST_SOURCE_PORT = 40000
 TUNSETIFF, TUN_WITHOUT_HEADER = 0x400454CA, 0x1001  # <linux/if_tun.h>

@@ -15,11 +15,7 @@ from typing import Final
 
 import pytest
 
-from privhelper.host_networks import find_own_routes, read_networks
 from privhelper.netlink import connect
-from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.routes import Routes
-from privhelper.rules import own_address
 from tests.lab import until
 from tests.lab.namespaces import Namespaces, inside, run_to_end
 from wesher.common.host.netfilter import NETLINK_NETFILTER
@@ -27,6 +23,10 @@ from wesher.common.host.users import Credentials
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import load_firewall
 from wesher.launcher.wireguard.link import open_rtnetlink
+from wesher.warden.host_networks import find_own_routes, read_networks
+from wesher.warden.options import AcceptedSubnet, Pinned
+from wesher.warden.routes import Routes
+from wesher.warden.rules import own_address
 
 TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
 NETWORKS: Final = {

@@ -10,7 +10,6 @@ import pytest
 
 from privhelper.access import commit
 from privhelper.netlink import Netlink, connect
-from privhelper.options import AcceptedSubnet
 from tests.contract.test_access_table import GOSSIP_PORT, Bench, bench, carries
 from tests.lab.namespaces import inside
 from wesher.common.config.guests import MAX_GUESTS, GuestAddress, parse_guests
@@ -19,6 +18,7 @@ from wesher.common.host import nftables as nft
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
 from wesher.launcher.wireguard import access_table
 from wesher.launcher.wireguard.access_names import name_table
+from wesher.warden.options import AcceptedSubnet
 
 __all__ = ["bench"]
 

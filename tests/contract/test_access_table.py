@@ -15,10 +15,8 @@ from pathlib import Path
 import pytest
 
 from privhelper.access import AccessSets, commit
-from privhelper.addressing import MAX_ATTEMPT, Network, derive
+from privhelper.bounds import Network
 from privhelper.netlink import Netlink, connect
-from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.rules import matches_name
 from tests.contract.test_loop_filter import checksum
 from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
@@ -33,6 +31,9 @@ from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import load_firewall
 from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import open_access_table
+from wesher.warden.addressing import MAX_ATTEMPT, derive
+from wesher.warden.options import AcceptedSubnet, Pinned
+from wesher.warden.rules import matches_name
 
 pytestmark = pytest.mark.root
 

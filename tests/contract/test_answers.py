@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.addressing import Network
-from privhelper.host_networks import find_own_routes, read_networks
+from privhelper.bounds import Network
 from privhelper.netlink import Netlink
-from privhelper.routes import Routes
 from tests.contract.subnet_scene import TCP, UDP, Scene, scene
 from tests.lab import until
 from tests.lab.namespaces import Namespaces
 from wesher.launcher.firewall.names import name_owned_table
 from wesher.launcher.firewall.tables import restore_lasting_copy
 from wesher.launcher.wireguard.blocking import block_at_boot
+from wesher.warden.host_networks import find_own_routes, read_networks
+from wesher.warden.routes import Routes
 
 __all__ = ["scene"]
 

@@ -14,7 +14,6 @@ import pytest
 
 from privhelper.access import commit
 from privhelper.netlink import Netlink, connect
-from privhelper.options import AcceptedSubnet
 from tests.contract.test_access_table import Bench, bench
 from tests.lab import Node, until
 from tests.lab.namespaces import inside
@@ -27,6 +26,7 @@ from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.names import name_owned_table
 from wesher.launcher.firewall.removal import remove_firewall
 from wesher.launcher.firewall.tables import load_firewall, restore_lasting_copy
+from wesher.warden.options import AcceptedSubnet
 
 __all__ = ["bench"]
 

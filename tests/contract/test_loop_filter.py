@@ -14,13 +14,14 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.addressing import MAX_ATTEMPT, Address
-from privhelper.rules import own_address
+from privhelper.bounds import Address
 from tests.contract.device_contract import PINNED
 from tests.contract.machine import NamespaceMachine
 from tests.lab import bound, until
 from wesher.launcher.wireguard.link import open_rtnetlink
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
+from wesher.warden.addressing import MAX_ATTEMPT
+from wesher.warden.rules import own_address
 
 pytestmark = pytest.mark.root
 

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.addressing import Address
-from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.routes import Routes
+from privhelper.bounds import Address
 from tests.contract.machine import NamespaceMachine
 from wesher.launcher.wireguard import overlaps
 from wesher.launcher.wireguard.blocking import block_at_boot
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
+from wesher.warden.options import AcceptedSubnet, Pinned
+from wesher.warden.routes import Routes
 
 pytestmark = pytest.mark.root
 

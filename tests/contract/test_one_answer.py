@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from tests.contract.kernel_table import KernelTable, Packet
 from tests.lab import Lab
 from tests.unit.owner.conftest import desk  # noqa: F401 - a fixture

@@ -10,9 +10,6 @@ from typing import Final
 
 import pytest
 
-from privhelper.host_networks import find_own_routes, read_networks
-from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.routes import Routes
 from tests.contract.machine import NamespaceMachine
 from wesher.admin.installer import health, services
 from wesher.admin.settings.clients import Client, find_route
@@ -22,6 +19,9 @@ from wesher.common.wording import advice
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
 from wesher.launcher.wireguard.route_probes import remove_probe_exemptions
+from wesher.warden.host_networks import find_own_routes, read_networks
+from wesher.warden.options import AcceptedSubnet, Pinned
+from wesher.warden.routes import Routes
 
 pytestmark = pytest.mark.root
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import pytest
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from tests.contract.kernel_table import KernelTable, Packet
 from tests.lab import Lab, Node
 from tests.lab.owned_daemons import OWNER

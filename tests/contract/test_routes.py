@@ -20,18 +20,9 @@ from unittest.mock import patch
 
 import pytest
 
-from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, SUBNET_TABLE, Host, instance_number, read_networks
-from privhelper.host_networks import surroundings as surroundings_of
-from privhelper.lifetime import TunnelsLost
+from privhelper.bounds import Address, Network
 from privhelper.netlink import MAX_DATAGRAM, Netlink, messages
-from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.protocol import LEARNED, Peer
-from privhelper.resolvers import parse_resolv_conf
-from privhelper.routes import TUNNEL_METRIC, Routes
-from privhelper.rtnetlink import DELETE_ROUTE, DELETE_RULE, NEW_ADDRESS, NEW_ROUTE, NEW_RULE, HostLink
-from privhelper.rules import PeerVerdict, Surroundings, is_local_address
-from privhelper.subnet_rules import PRIORITY_COUNT
+from privhelper.rtnetlink import DELETE_ROUTE, DELETE_RULE, NEW_ADDRESS, NEW_ROUTE, NEW_RULE
 from privhelper.wireguard import UserspaceDevice
 from tests.contract.machine import NamespaceMachine
 from tests.lab import until
@@ -42,6 +33,16 @@ from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link
 from wesher.launcher.wireguard.notifications import subscribe_to_changes
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
+from wesher.warden.dumps import HostLink
+from wesher.warden.host_networks import ALIAS, SUBNET_TABLE, Host, instance_number, read_networks
+from wesher.warden.host_networks import surroundings as surroundings_of
+from wesher.warden.lifetime import TunnelsLost
+from wesher.warden.options import AcceptedSubnet, Pinned
+from wesher.warden.protocol import LEARNED, Peer
+from wesher.warden.resolvers import parse_resolv_conf
+from wesher.warden.routes import TUNNEL_METRIC, Routes
+from wesher.warden.rules import PeerVerdict, Surroundings, is_local_address
+from wesher.warden.subnet_rules import PRIORITY_COUNT
 
 pytestmark = pytest.mark.root
 
@@ -1196,7 +1197,7 @@ def test_a_resolver_of_the_office_is_not_exempt_on_the_next_network(
 ) -> None:
     """The DHCP client replaces resolv.conf, so the helper asks for a restart to learn the new ones."""
     path = tmp_path / "resolv.conf"
-    monkeypatch.setattr("privhelper.resolvers.RESOLV_CONF", str(path))
+    monkeypatch.setattr("wesher.warden.resolvers.RESOLV_CONF", str(path))
     machine.ip(*LAN, "address add 192.168.7.9/24 dev lan")
     link = make_link(netlink, index, NET, "192.168.7.20", accepted=["192.168.7.0/24"])
     path.write_text("nameserver 192.168.7.20\n")

@@ -11,7 +11,6 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from privhelper.protocol import LEARNED, Peer
 from privhelper.wireguard import UserspaceDevice
 from tests.contract.device_contract import PINNED, Device, set_peers
 from tests.contract.machine import NamespaceMachine
@@ -19,6 +18,7 @@ from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link
+from wesher.warden.protocol import LEARNED, Peer
 
 pytestmark = pytest.mark.root
 

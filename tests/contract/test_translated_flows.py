@@ -10,15 +10,15 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.netlink import connect
-from privhelper.options import AcceptedSubnet
-from privhelper.routes import Routes
-from privhelper.subnet_rules import ANSWER_MARK
 from tests.contract.subnet_scene import TCP, UDP, Scene, scene
 from tests.lab.namespaces import inside
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.users import Credentials
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import load_firewall
+from wesher.warden.options import AcceptedSubnet
+from wesher.warden.routes import Routes
+from wesher.warden.subnet_rules import ANSWER_MARK
 
 __all__ = ["scene"]
 

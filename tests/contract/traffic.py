@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from ipaddress import ip_address
 
-from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Peer
+from privhelper.bounds import Address
 from tests.contract.device_contract import Device, set_peers
 from tests.contract.machine import SET_UP, NamespaceMachine
 from tests.lab.keys import public_key_of
 from tests.lab.namespaces import Namespaces, inside
 from wesher.common.host.wireguard import Backend, parse_peers
+from wesher.warden.protocol import LEARNED, Peer
 
 INTERFACE = "wgcontract"
 FAMILIES = {

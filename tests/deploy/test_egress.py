@@ -35,7 +35,7 @@ if os.path.exists("{ORDER}"):
 """
 HIDES = """
 import ctypes, platform, time
-from privhelper.protocol import VERSION, Op
+from wesher.warden.protocol import VERSION, Op
 _manager, _syscall = ServiceManager(os.environ), ctypes.CDLL(None).syscall
 _SYS_EXIT = {"x86_64": 60, "aarch64": 93}[platform.machine()]
 def _stay():

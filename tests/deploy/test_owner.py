@@ -15,7 +15,6 @@ from typing import Any, Final
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import count_lost_packets, status
@@ -24,6 +23,7 @@ from tests.deploy.releases import RUN, Layers, Way
 from tests.interop.go import GoPeer, WesherMeta
 from tests.lab import Cloud, Lab, Router, pages, until
 from tests.lab.terminal import CTRL_C, SIGN, Session, run_on_terminal
+from wesher.warden.addressing import derive
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 

@@ -8,8 +8,8 @@ import asyncio
 import socket
 import sys
 
-from privhelper.protocol import VERSION
 from wesher.agent.helper.client import HelperClient
+from wesher.warden.protocol import VERSION
 
 
 async def main(path: str, *requests: str) -> None:

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address, ip_network
 from pathlib import Path
 
-from privhelper.addressing import derive
 from tests.lab import Daemon, Node
 from tests.lab.mesh import CLUSTER_KEY
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.warden.addressing import derive
 
 SOURCE = (Path(__file__).parent / "stranger.py").read_text()
 

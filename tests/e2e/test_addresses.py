@@ -10,13 +10,14 @@ from itertools import count
 
 import pytest
 
-from privhelper.addressing import Network, derive, is_edge
+from privhelper.bounds import Network
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect, expect_cause
 from tests.lab.layouts import Layout
 from tests.lab.mesh import INTERFACE, await_mesh, managed_names, overlay_addresses, rename, start, status
 from tests.lab.turns import on_ipv4
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive, is_edge
 
 pytestmark = pytest.mark.root
 

@@ -15,7 +15,6 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.protocol import VERSION, Op
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.faults import assert_reports
@@ -37,6 +36,7 @@ from tests.lab.mesh import (
 from tests.lab.split_layout import as_user, helper_socket, start_helper, start_split
 from wesher.agent.helper.client import encode_request
 from wesher.common.wording.faults import Fault
+from wesher.warden.protocol import VERSION, Op
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -35,7 +35,7 @@ IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over th
         ),
         pytest.param(
             COMMAND.format("agent"),
-            {"asyncio", "dns", "h11", "msgpack", "privhelper.server", "wesher.admin.control.client"},
+            {"asyncio", "dns", "h11", "msgpack", "wesher.warden.server", "wesher.admin.control.client"},
             id="launcher",
         ),
         pytest.param(AGENT, {"click", "dns", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),

@@ -63,7 +63,7 @@ def test_the_running_helper_has_few_modules_and_none_that_starts_programs(
     until(lambda: "that is all" in running.stderr_text(), 10, "the helper has printed its modules")
 
     modules = parse_modules(running.stderr_text())
-    assert {"privhelper.server", "privhelper.netlink", "socket"} <= modules.keys()  # the list is complete
+    assert {"wesher.warden.server", "privhelper.netlink", "socket"} <= modules.keys()  # the list is complete
     assert set() == {name for name in modules if name.partition(".")[0] in {*NEVER, "wesher"}}
     assert len(modules.keys() - {"prctl", "_prctl"}) <= MOST_MODULES
     assert count_lines({path for path in modules.values() if path.endswith(".py")}) <= MOST_LINES

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from privhelper.host_networks import ALIAS
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.faults import expect
 from tests.lab.installation import find_python
@@ -34,6 +33,7 @@ from tests.lab.mesh import (
 from tests.lab.split_layout import as_user, start_agent, start_helper, start_split
 from wesher.admin.control.command_answers import MemberList
 from wesher.common.wording.faults import Fault
+from wesher.warden.host_networks import ALIAS
 
 pytestmark = pytest.mark.root
 
@@ -165,7 +165,7 @@ DECOYS: dict[str, Sequence[str]] = {
 
 def has_helper(decoy: Daemon) -> bool:
     """Return whether the process runs that looks like the helper."""
-    return any("privhelper" in argv for argv in decoy.children().values())
+    return any("wesher.warden" in argv for argv in decoy.children().values())
 
 
 def test_leave_as_root_ends_only_the_helper_of_the_interface(make_lab: Callable[[int], Lab]) -> None:
@@ -174,7 +174,7 @@ def test_leave_as_root_ends_only_the_helper_of_the_interface(make_lab: Callable[
     start_mesh(nodes)
     other = start(first, "--interface", "wgother", "--cluster-port=7947", "--wireguard-port=51821", "--no-etc-hosts")
     # Without an end of its configuration on descriptor 3, the helper waits.
-    wait = f"sleep 1000 | exec {find_python()} -I -m privhelper {INTERFACE} 3<&0"
+    wait = f"sleep 1000 | exec {find_python()} -I -m wesher.warden {INTERFACE} 3<&0"
     decoys = {what: first.start_program(*command, "sh", "-c", wait) for what, command in DECOYS.items()}
     for what, decoy in decoys.items():
         until(lambda d=decoy: has_helper(d), 10, what)

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.lab import Daemon, Lab, Node, bound, children, command_line, until, wesher_command
 from tests.lab.faults import expect_cause
 from tests.lab.layouts import Layout, Running
@@ -40,6 +39,7 @@ from tests.lab.mesh import (
 from tests.lab.split_layout import PREPARE, as_user, start_agent, start_helper, start_split, start_wireguard
 from tests.lab.turns import in_turn
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.root
 
@@ -240,7 +240,7 @@ STAGES: dict[str, Callable[[Node, Daemon], object]] = {
     "its log process runs": lambda node, daemon: has_child(daemon, "-v"),
     "the link is made": lambda node, daemon: INTERFACE in node.links(),
     "the agent is started": lambda node, daemon: has_child(daemon, "wesher.agent"),
-    "it has become the helper": lambda node, daemon: main_is(daemon, "privhelper"),
+    "it has become the helper": lambda node, daemon: main_is(daemon, "wesher.warden"),
     "the control socket is made": lambda node, daemon: (node.inside.root / "run/wesher/wgoverlay.sock").exists(),
     "the address is set": lambda node, daemon: overlay_addresses(node),
     "it joins somebody who is not there": lambda node, daemon: "could not join" in daemon.stderr_text(),
@@ -264,7 +264,7 @@ def test_a_signal_at_any_stage_of_a_start_leaves_no_trace(bench: Node, stage: st
     before = bench.hosts()
     daemon = start(bench, "--join", NOBODY)
     until(lambda: STAGES[stage](bench, daemon), 10, stage)
-    is_helper = main_is(daemon, "privhelper")
+    is_helper = main_is(daemon, "wesher.warden")
 
     daemon.signal(number)
 

@@ -8,7 +8,6 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.lab import Lab, until
 from tests.lab.faults import expect_cause
 from tests.lab.mesh import (
@@ -26,6 +25,7 @@ from tests.lab.mesh import (
     status,
 )
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.root
 

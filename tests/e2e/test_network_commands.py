@@ -10,13 +10,13 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.e2e.diagnosis import findings, why
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect, expect_cause, expect_fix
 from tests.lab.mesh import managed_names, start, status
 from tests.lab.owned_daemons import OWNED, approve
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

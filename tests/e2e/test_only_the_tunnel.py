@@ -17,7 +17,6 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.e2e.diagnosis import findings
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import KERNEL
@@ -33,6 +32,7 @@ from tests.lab.processes import all_of
 from tests.lab.requirements import needs_lasting_tables
 from tests.lab.split_layout import PREPARE, Split, start_agent, start_helper, start_split
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
 
 pytestmark = [
     pytest.mark.root,

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.e2e.fake_members import let_in
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect_cause
@@ -35,6 +34,7 @@ from tests.lab.split_layout import as_user, helper_socket, start_agent, start_he
 from tests.lab.turns import on_ipv4
 from wesher.common.metadata.node import MetaFormat, NodeMeta, encode
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.root
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.e2e.diagnosis import findings
 from tests.e2e.test_join_by_hand import SETTINGS, USERS, join
 from tests.lab import Daemon, Lab, Node, Router, make_public, until
@@ -29,6 +28,7 @@ from tests.lab.owners_computer import (
 )
 from tests.lab.terminal import SIGN, run_on_terminal
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.root
 

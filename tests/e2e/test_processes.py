@@ -372,7 +372,7 @@ def test_agent_and_wireguard_do_not_have_the_operators_terminal_open(make_lab: C
     key = node.wesher("key", "show").stdout.strip()
     assert f"new cluster key generated: {key}" in terminal.stdout_text()
 
-    helper = find_process(terminal.children(), "privhelper")
+    helper = find_process(terminal.children(), "wesher.warden")
     holders = list_terminal_holders(terminal)
     assert not any("wesher.agent" in argv or "wireguard-go" in argv for argv in holders)
     assert any("cat -v" in argv for argv in holders)  # the search works

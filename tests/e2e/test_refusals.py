@@ -12,7 +12,6 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.e2e.refusals import HELPER, LAUNCHED, everything, occupy, outcome, plug_in, refusal
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect
@@ -32,6 +31,7 @@ from tests.lab.mesh import (
 )
 from tests.lab.split_layout import PREPARE, as_user, helper_socket, start_helper, start_split, start_wireguard
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.root
 

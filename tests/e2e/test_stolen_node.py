@@ -16,7 +16,6 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from privhelper.addressing import MAX_ATTEMPT, derive
 from tests.e2e.thief import GOSSIP_PORT, KEYRING, Thief, make_datagram, make_request
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.compression import compress_message
@@ -48,6 +47,7 @@ from wesher.common.wire.structs import write_struct
 from wesher.common.wire.timestamps import MIN_VALID_TIME_S
 from wesher.common.wire.view_query import make_view_query
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import MAX_ATTEMPT, derive
 
 pytestmark = pytest.mark.root
 

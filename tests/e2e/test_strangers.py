@@ -7,7 +7,6 @@ from itertools import count
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.e2e.fake_members import NET, let_in, meta
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect_cause
@@ -23,6 +22,7 @@ from wesher.common.admission.token import decode_token
 from wesher.common.metadata.node import AddressClaim
 from wesher.common.wire.timestamps import MAX_VALID_TIME_S
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.root
 

@@ -12,8 +12,6 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from privhelper.addressing import derive
-from privhelper.owner import certificate_statement
 from tests.lab import Daemon, Lab, Node, until, wesher_command
 from tests.lab.faults import Wording, as_wording, expect, expect_cause
 from tests.lab.mesh import USERS, ask, await_mesh, held_names, managed_names, peer_keys, rename, start, status
@@ -26,6 +24,8 @@ from wesher.common.admission.token import TokenContact, decode_token, encode_tok
 from wesher.common.host.clock import format_date, seconds_since_2020
 from wesher.common.output.messages import CommandError
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
+from wesher.warden.owner import certificate_statement
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from privhelper import protocol
 from security.fuzz.targets import TARGETS
+from wesher.warden import protocol
 
 CORPUS = Path(__file__).parents[2] / "security" / "fuzz" / "corpus"
 

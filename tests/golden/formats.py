@@ -11,8 +11,6 @@ from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import derive
-from privhelper.owner import PROOF
 from tests.lab.owner import NET, Owner
 from wesher.agent.mesh import carrier_format as carrier
 from wesher.agent.mesh.traversal import datagrams as traversal
@@ -52,6 +50,8 @@ from wesher.common.wire.knock import (
 )
 from wesher.common.wire.packet import decrypt_packet, encrypt_packet
 from wesher.common.wire.stream import StreamReader, encrypt_stream
+from wesher.warden.addressing import derive
+from wesher.warden.owner import PROOF
 
 
 class Example(NamedTuple):

@@ -23,7 +23,6 @@ import click
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from privhelper.rules import PeerVerdict
 from tests.golden.formats import STATE, TOKENS, WIRE
 from wesher.admin.control import answers, command_answers
 from wesher.admin.diagnosis.checkup import Checkup
@@ -43,6 +42,7 @@ from wesher.common.wording.text import Name
 from wesher.gateway.guests import Guest
 from wesher.owner.main import cli as owner_cli
 from wesher.version import VERSION
+from wesher.warden.rules import PeerVerdict
 
 CURRENT: Final = Path(__file__).parent / ".".join(VERSION.split(".")[:2])
 

@@ -9,7 +9,6 @@ from typing import get_args
 
 import pytest
 
-from privhelper.owner import is_signed
 from tests.golden.formats import OWNER, STATE, TOKENS, WIRE
 from tests.golden.interfaces import CURRENT, LISTS, list_commands, list_json_fields
 from wesher.agent.mesh.traversal.datagrams import TraversalMessage
@@ -19,6 +18,7 @@ from wesher.common.mesh_file.inventory import HEAD_KEYS, LOGIN_KEYS
 from wesher.common.mesh_file.parser import parse_mesh_file
 from wesher.common.wire.extensions import ExtensionMessage, UnknownExtension
 from wesher.common.wire.messages import Message
+from wesher.warden.owner import is_signed
 
 RECORDINGS = sorted(Path(__file__).parent.glob("[0-9]*.[0-9]*"))
 

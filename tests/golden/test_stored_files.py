@@ -19,7 +19,6 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from privhelper.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record
 from wesher.admin.connections import files as record_files
 from wesher.admin.guests.retired import add_retired, read_guest_record
 from wesher.admin.installer import layout
@@ -44,6 +43,7 @@ from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.key_copies import KeyCopies, derive_public_key
 from wesher.owner.local.trust import TrustFile, list_untrusted
 from wesher.owner.remote.passwords import Passwords
+from wesher.warden.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record
 
 STORED = Path(__file__).with_name("stored")
 FIRST, SECOND = "452a00d8", "d077ac9e"

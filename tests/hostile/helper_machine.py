@@ -19,7 +19,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from privhelper.protocol import Peer
 from tests.hostile.helper_log_lines import find_unknown_lines
 from tests.hostile.host_state import HostState, MeshState, read_host
 from tests.hostile.hostile_agent import At, HostileAgent
@@ -33,6 +32,7 @@ from tests.lab.namespaces import ENV
 from tests.lab.owner import Owner
 from tests.lab.processes import DESCRIPTORS, descriptors, proc_status
 from tests.lab.split_layout import PREPARE, as_user, helper_socket, is_listening, start_wireguard
+from wesher.warden.protocol import Peer
 
 RECORDS: Final = f"/var/lib/wesher-priv/{INTERFACE}"
 """The path of the helper's files, without their suffixes."""

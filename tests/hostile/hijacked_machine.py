@@ -16,7 +16,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from privhelper.protocol import Topic
 from tests.hostile.attempted_actions import RUNTIME, STATE, TCP_NOT_GRANTED
 from tests.hostile.helper_machine import MAX_PEERS, assert_consistent, assert_unharmed
 from tests.hostile.host_state import HostState, MeshState, read_host
@@ -28,6 +27,7 @@ from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_python, patch_package
 from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS
 from tests.lab.processes import descriptors
+from wesher.warden.protocol import Topic
 
 HERE: Final = Path(__file__).parent
 OPTIONS: Final = ("--overlay-net", OVERLAY, "--max-peers", str(MAX_PEERS))
@@ -131,7 +131,7 @@ class HijackedMachine:
     def end(self) -> None:
         """Kill all processes of wesher."""
         for pid, argv in self.node.inside.processes().items():
-            if MODULE in argv or "privhelper" in argv:
+            if MODULE in argv or "wesher.warden" in argv:
                 with suppress(ProcessLookupError):
                     os.kill(pid, 9)
         until(lambda: not self.agents(), 10, "no agent is left")

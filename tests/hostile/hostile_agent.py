@@ -9,8 +9,12 @@ from enum import Enum
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from privhelper.addressing import Address
-from privhelper.protocol import (
+from privhelper.bounds import Address
+from tests.hostile.invented_members import ALPHA, BETA
+from tests.lab.owner import Owner
+from tests.lab.until import bound
+from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import (
     CHUNK_BYTES,
     LAYOUTS,
     MAX_PEER_RECORDS,
@@ -23,11 +27,7 @@ from privhelper.protocol import (
     Topic,
     decode_peer,
 )
-from privhelper.rules import HostsVerdict, PeerVerdict
-from tests.hostile.invented_members import ALPHA, BETA
-from tests.lab.owner import Owner
-from tests.lab.until import bound
-from wesher.agent.helper.client import encode_request
+from wesher.warden.rules import HostsVerdict, PeerVerdict
 
 REPLY_TIMEOUT_S = 10.0
 

@@ -8,9 +8,10 @@ import itertools
 from collections.abc import Mapping
 from ipaddress import ip_address, ip_network
 
-from privhelper.addressing import Address, derive
-from privhelper.protocol import Peer
+from privhelper.bounds import Address
 from tests.hostile.operator_settings import LAN, OVERLAY
+from wesher.warden.addressing import derive
+from wesher.warden.protocol import Peer
 
 NAME = "target"
 """The name of the attacked node. Its address is in the lower half of the overlay net, which the operator does not

@@ -76,7 +76,7 @@ def make_attack(targets: list[str], *, ends_helper: bool = False) -> str:
     if not ends_helper:
         return f"{definitions}\nschedule_garbage_collection = _attack  # the last step before the agent runs\n"
     return f"""{definitions}
-from privhelper.protocol import VERSION, Op
+from wesher.warden.protocol import VERSION, Op
 _manager = ServiceManager(os.environ)
 async def _stay(self):
     _manager.ready("in the mesh")

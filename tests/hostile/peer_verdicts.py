@@ -8,13 +8,13 @@ from dataclasses import dataclass
 
 import pytest
 
-from privhelper.protocol import Peer
-from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.helper_machine import HelperMachine, get_overlay_addresses
 from tests.hostile.host_state import MeshState
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA
 from tests.lab.mesh import managed_names
+from wesher.warden.protocol import Peer
+from wesher.warden.rules import HostsVerdict, PeerVerdict
 
 ACCEPTED = PeerVerdict.ACCEPTED
 

@@ -8,14 +8,14 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.protocol import Op, Peer
-from privhelper.rules import PeerVerdict
 from tests.hostile.attack_case import Case, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA
 from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import Op, Peer
+from wesher.warden.rules import PeerVerdict
 
 pytestmark = pytest.mark.root
 

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.rules import PeerVerdict
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.host_state import read_allowed_addresses
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA
 from tests.lab.requirements import needs_lasting_tables
+from wesher.warden.rules import PeerVerdict
 
 pytestmark = [pytest.mark.root, needs_lasting_tables]
 

@@ -12,7 +12,6 @@ from contextlib import closing
 
 import pytest
 
-from privhelper.protocol import VERSION, Event, Op
 from tests.hostile.attack_case import Answered, Case, Ending, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import HelperMachine
@@ -21,6 +20,7 @@ from tests.hostile.invented_members import GAMMA
 from tests.lab import bound, until
 from tests.lab.mesh import HELPER_UID
 from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import VERSION, Event, Op
 
 pytestmark = pytest.mark.root
 

@@ -26,7 +26,7 @@ in_each_layout = pytest.mark.parametrize("begin", [start, start_split], ids=["by
 WITHOUT_LANDLOCKS_PORTS = "_TCP = AccessNet.NONE\nRuleset.allow_port = lambda *_: None"  # as before Linux 6.7
 HIDES = """
 import time
-from privhelper.protocol import VERSION, Op
+from wesher.warden.protocol import VERSION, Op
 def schedule_garbage_collection():
     os.close(1), os.close(2)
     os.write(HELPER_FD, bytes([VERSION, Op.BYE]))

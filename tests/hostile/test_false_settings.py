@@ -43,7 +43,7 @@ fcntl.fcntl(full, fcntl.F_SETPIPE_SZ, 4096)
 os.write(full, bytes(4096))
 os.set_inheritable(reader, True)
 os.dup2(full, 2)
-os.execv("/usr/bin/su", ["su", "-I", "-m", "privhelper", *sys.argv[1:]])
+os.execv("/usr/bin/su", ["su", "-I", "-m", "wesher.warden", *sys.argv[1:]])
 """
 """Starts a setuid program with the command line of a helper. It wants to write an error message, and waits for ever."""
 
@@ -53,7 +53,7 @@ libc = ctypes.CDLL(None)
 libc.prctl(15, b"\rCapEff:1000\r", 0, 0, 0)  # PR_SET_NAME
 libc.prctl(38, 1, 0, 0, 0)  # PR_SET_NO_NEW_PRIVS
 start, end = map(int, open("/proc/self/stat").read().rpartition(")")[2].split()[45:47])
-argv = "\0".join(["su", "-I", "-m", "privhelper", *sys.argv[1:]]).encode()
+argv = "\0".join(["su", "-I", "-m", "wesher.warden", *sys.argv[1:]]).encode()
 ctypes.memmove(start, argv.ljust(end - start, b"\0"), end - start)
 signal.pause()
 """
@@ -82,7 +82,7 @@ def test_a_token_never_has_a_net_that_the_administrator_has_not_set() -> None:
         assert decode_token(node.wesher("invite").stdout).overlay_net == NET
         user = ("setpriv", "--reuid", str(AGENT_UID), "--clear-groups")
         node.start_program(
-            *user, "sh", "-c", "sleep 1000; :", "privhelper", "--interface=wgoverlay", f"--overlay-net={FOREIGN_NET}"
+            *user, "sh", "-c", "sleep 1000; :", "wesher.warden", "--interface=wgoverlay", f"--overlay-net={FOREIGN_NET}"
         )
         liar = node.start_program(*user, "python3", "-c", LIAR, SOCKET, json.dumps(ANSWER))
         until(lambda: "ready" in liar.stdout_text(), 10, "the attacker answers")

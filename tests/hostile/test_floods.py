@@ -10,8 +10,6 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.protocol import Op, Topic
-from privhelper.rules import PeerVerdict
 from tests.hostile.helper_machine import MAX_PEERS, HelperMachine
 from tests.hostile.hostile_agent import READ_PEERS, At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import ALPHA, BETA, members
@@ -20,6 +18,8 @@ from tests.lab import until
 from tests.lab.processes import proc_status
 from wesher.agent.helper.client import PinnedPolicy, encode_request
 from wesher.common.host.wireguard import parse_peers
+from wesher.warden.protocol import Op, Topic
+from wesher.warden.rules import PeerVerdict
 
 pytestmark = pytest.mark.root
 

@@ -6,10 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from privhelper.rules import PeerVerdict
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.invented_members import member
 from tests.lab import until
+from wesher.warden.rules import PeerVerdict
 
 pytestmark = pytest.mark.root
 

@@ -16,15 +16,15 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.owner import PROOF
-from privhelper.protocol import VERSION, Op, Peer
-from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.helper_machine import MAX_PEERS, OWNED, OWNER, RECORDS, HelperMachine
 from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import GAMMA, OWN_ADDRESSES, member, member_at, members
 from tests.lab.mesh import HELPER_UID
 from tests.lab.owner import Owner
 from wesher.agent.helper.client import encode_request
+from wesher.warden.owner import PROOF
+from wesher.warden.protocol import VERSION, Op, Peer
+from wesher.warden.rules import HostsVerdict, PeerVerdict
 
 pytestmark = [pytest.mark.root, pytest.mark.guards("T-16")]
 

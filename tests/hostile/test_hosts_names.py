@@ -12,8 +12,6 @@ from itertools import product
 
 import pytest
 
-from privhelper.protocol import Op
-from privhelper.rules import HostsVerdict
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, has_free_address, member, member_at
@@ -21,6 +19,8 @@ from tests.hostile.operator_settings import HOSTS, OPERATORS_LINES
 from tests.hostile.peer_verdicts import ACCEPTED, Row, check_verdict, rows
 from tests.lab.mesh import managed_names
 from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import Op
+from wesher.warden.rules import HostsVerdict
 
 pytestmark = pytest.mark.root
 

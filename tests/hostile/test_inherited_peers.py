@@ -10,8 +10,6 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.protocol import LEARNED, Op, Peer
-from privhelper.rules import PeerVerdict
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.host_state import read_allowed_addresses, read_host
 from tests.hostile.hostile_agent import At, HostileAgent
@@ -23,6 +21,8 @@ from tests.lab.mesh import INTERFACE
 from tests.lab.owner import Owner
 from tests.lab.requirements import needs_lasting_tables
 from tests.lab.split_layout import start_wireguard
+from wesher.warden.protocol import LEARNED, Op, Peer
+from wesher.warden.rules import PeerVerdict
 
 pytestmark = pytest.mark.root
 

@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from privhelper.protocol import VERSION, Event, Op, Topic
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.hijacked_machine import HijackedMachine
 from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
@@ -20,6 +19,7 @@ from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA
 from tests.lab import until
 from tests.lab.mesh import INTERFACE
 from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import VERSION, Event, Op, Topic
 
 pytestmark = pytest.mark.root
 

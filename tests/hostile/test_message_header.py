@@ -7,13 +7,13 @@ import struct
 
 import pytest
 
-from privhelper.protocol import LAYOUTS, MAX_PEER_RECORDS, VERSION, Event, Op
 from tests.hostile.attack_case import Answered, Case, Ending, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import OWNED, HelperMachine
 from tests.hostile.hostile_agent import At, HostileAgent, Reply
 from tests.hostile.invented_members import DELTA, GAMMA
 from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import LAYOUTS, MAX_PEER_RECORDS, VERSION, Event, Op
 
 pytestmark = pytest.mark.root
 

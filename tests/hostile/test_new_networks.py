@@ -12,8 +12,6 @@ from errno import EADDRNOTAVAIL
 
 import pytest
 
-from privhelper.protocol import Event, Op
-from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.helper_machine import HelperMachine, get_overlay_addresses
 from tests.hostile.host_state import read_host
 from tests.hostile.hostile_agent import At
@@ -22,6 +20,8 @@ from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab import bound, until
 from tests.lab.mesh import managed_names
 from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import Event, Op
+from wesher.warden.rules import HostsVerdict, PeerVerdict
 
 pytestmark = pytest.mark.root
 

@@ -9,12 +9,12 @@ from contextlib import closing
 
 import pytest
 
-from privhelper.addressing import Address
-from privhelper.protocol import VERSION, Op
+from privhelper.bounds import Address
 from tests.hostile.helper_machine import RECORDS, HelperMachine
 from tests.hostile.operator_settings import GATEWAY, GATEWAY6, OVERLAY, OVERLAY6
 from tests.lab import until
 from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import VERSION, Op
 
 pytestmark = pytest.mark.root
 

@@ -10,9 +10,6 @@ from random import Random
 
 import pytest
 
-from privhelper.owner import PROOF, Proof
-from privhelper.protocol import Op, Peer, Topic
-from privhelper.rules import PeerVerdict
 from tests.hostile.attack_case import Answered, Case, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import OWNED, OWNER, RECORDS, REVOKED_KEYS, HelperMachine
@@ -24,6 +21,9 @@ from tests.lab.mesh import INTERFACE
 from tests.lab.owner import Owner
 from wesher.agent.helper.client import PinnedPolicy, encode_request
 from wesher.launcher.keys import NodeKeys
+from wesher.warden.owner import PROOF, Proof
+from wesher.warden.protocol import Op, Peer, Topic
+from wesher.warden.rules import PeerVerdict
 
 pytestmark = pytest.mark.root
 

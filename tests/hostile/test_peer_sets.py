@@ -9,14 +9,14 @@ from itertools import permutations
 
 import pytest
 
-from privhelper.protocol import LEARNED, Event, Peer
-from privhelper.rules import PeerVerdict
 from tests.hostile.helper_machine import MAX_PEERS, HelperMachine, get_overlay_addresses
 from tests.hostile.host_state import read_host
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA, OWN_ADDRESSES, member, member_at, members
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab.mesh import managed_names
+from wesher.warden.protocol import LEARNED, Event, Peer
+from wesher.warden.rules import PeerVerdict
 
 pytestmark = pytest.mark.root
 

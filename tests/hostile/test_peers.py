@@ -13,9 +13,6 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.addressing import derive
-from privhelper.protocol import LEARNED, Op, Peer
-from privhelper.rules import PeerVerdict
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, member, member_at, name_for
@@ -32,6 +29,9 @@ from tests.hostile.operator_settings import (
 from tests.hostile.peer_verdicts import Row, check_verdict, rows
 from tests.lab.mesh import public_key
 from wesher.agent.helper.client import encode_request
+from wesher.warden.addressing import derive
+from wesher.warden.protocol import LEARNED, Op, Peer
+from wesher.warden.rules import PeerVerdict
 
 pytestmark = pytest.mark.root
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.protocol import VERSION, Op, Topic
 from tests.hostile.attack_case import Answered, Case, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import HelperMachine
@@ -16,6 +15,7 @@ from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA
 from tests.hostile.peer_verdicts import ACCEPTED
 from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import VERSION, Op, Topic
 
 pytestmark = pytest.mark.root
 

@@ -11,8 +11,7 @@ from random import Random
 
 import pytest
 
-from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Op, Peer, Topic
+from privhelper.bounds import Address
 from tests.hostile.attack_case import Answered, Case, Ending, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine, assert_consistent, get_overlay_addresses
@@ -24,6 +23,7 @@ from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab.mesh import INTERFACE
 from tests.lab.requirements import needs_lasting_tables
 from wesher.agent.helper.client import encode_request
+from wesher.warden.protocol import LEARNED, Op, Peer, Topic
 
 pytestmark = pytest.mark.root
 

@@ -7,13 +7,13 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.owner import PROOF, Proof
-from privhelper.protocol import Peer
-from privhelper.rules import PeerVerdict
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, member
 from tests.hostile.peer_verdicts import Row, check_verdict, rows
 from tests.lab.owner import Owner
+from wesher.warden.owner import PROOF, Proof
+from wesher.warden.protocol import Peer
+from wesher.warden.rules import PeerVerdict
 
 pytestmark = pytest.mark.root
 

@@ -16,12 +16,12 @@ from typing import Any, Self
 
 from nacl.public import PrivateKey
 
-from privhelper.addressing import derive
 from tests.interop import build
 from tests.interop.complaints import complaints
 from tests.interop.watched_program import LivePeers, WatchedProgram
 from tests.lab import Node, bound, until
 from tests.lab.mesh import CLUSTER_KEY
+from wesher.warden.addressing import derive
 
 GOSSIP_PORT = 7946
 OVERLAY_NET = ip_network("10.0.0.0/8")  # the default of wesher and of the Go wesher

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 
 from nacl.public import PrivateKey
 
-from privhelper.addressing import derive
 from tests.interop.go import JOINED, OVERLAY_NET, Event, GoPeer, GoPeers, WesherMeta
 from tests.lab import Lab, Node, until
 from tests.lab.layouts import Running
 from tests.lab.mesh import INTERFACE, managed_names, public_key, start, states, status
+from wesher.warden.addressing import derive
 
 RESTART_LINES = (
     r"Refuting an alive message for '{name}'",  # the others remember its last start, with the old key

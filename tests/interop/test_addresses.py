@@ -9,11 +9,11 @@ from itertools import count
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.interop.go import GoPeer, GoPeers, WesherMeta
 from tests.interop.mixed_cluster import MISSED_AGENT, Peer, device
 from tests.lab import Lab, Node, until
 from tests.lab.mesh import managed_names, overlay_addresses, rename, start, status
+from wesher.warden.addressing import derive
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 

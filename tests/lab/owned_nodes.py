@@ -15,8 +15,7 @@ from itertools import count
 from random import Random
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address, derive
-from privhelper.options import Pinned
+from privhelper.bounds import Address
 from tests.lab.owner import NET, Owner
 from wesher.agent.mesh.ownership import Ownership
 from wesher.agent.swim.config import SwimConfig
@@ -46,6 +45,8 @@ from wesher.common.wire.keyring import Keyring
 from wesher.common.wire.limits import UDP_BUFFER_SIZE, VSN
 from wesher.common.wire.messages import Alive
 from wesher.common.wire.stream import StreamReader, encrypt_stream
+from wesher.warden.addressing import derive
+from wesher.warden.options import Pinned
 
 OWNER: Final = Owner()
 RING: Final = Keyring([bytes(range(32))])

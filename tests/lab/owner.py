@@ -9,11 +9,12 @@ from ipaddress import ip_address, ip_network
 
 from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
-from privhelper.addressing import Network, derive
-from privhelper.owner import PROOF, certificate_statement, revocation_statement, token_statement
-from privhelper.protocol import Peer
+from privhelper.bounds import Network
 from wesher.common.config.options import describe_value
 from wesher.common.wire.extensions import SignedStatement
+from wesher.warden.addressing import derive
+from wesher.warden.owner import PROOF, certificate_statement, revocation_statement, token_statement
+from wesher.warden.protocol import Peer
 
 NET = ip_network("10.0.0.0/8")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import fields, replace
 from typing import Any
 
-from privhelper.options import Pinned
 from wesher.agent.mesh.peer_selection import Policy
+from wesher.warden.options import Pinned
 
 
 def changed(policy: Policy, **others: Any) -> Policy:

@@ -164,7 +164,7 @@ def is_serving(helper: Daemon) -> bool:
 
     Neither the socket nor the link shows this, since the launcher sets them up before the routes and the sandbox.
     """
-    return "privhelper" in command_line(helper.pid) and is_asleep(helper.pid)
+    return "wesher.warden" in command_line(helper.pid) and is_asleep(helper.pid)
 
 
 def option(arguments: Sequence[str], name: str) -> str | None:

@@ -27,11 +27,7 @@ from collections.abc import Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
-from privhelper.addressing import Address, Network
-from privhelper.owner import PROOF, get_token_prefix_length, list_revocable_keys
-from privhelper.protocol import Peer
-from privhelper.rules import HostsVerdict, judge_name, list_access_patterns, list_allowed_ips
-from privhelper.schedule import LONGEST_PAUSE_S
+from privhelper.bounds import Address, Network
 from tests.sim.helper import Helper
 from tests.sim.machine import Life, SimulatedMachine
 from wesher.agent.agent import Agent
@@ -49,6 +45,10 @@ from wesher.common.wire.limits import MAX_COMPOUND_PARTS, UDP_BUFFER_SIZE
 from wesher.common.wire.messages import MessageType, NodeState
 from wesher.common.wire.packet import decode_packet
 from wesher.common.wire.timestamps import compute_max_valid_time
+from wesher.warden.owner import PROOF, get_token_prefix_length, list_revocable_keys
+from wesher.warden.protocol import Peer
+from wesher.warden.rules import HostsVerdict, judge_name, list_access_patterns, list_allowed_ips
+from wesher.warden.schedule import LONGEST_PAUSE_S
 
 HELD_FOR_S: Final = 3 * 86400.0
 HELD_FOR_TOKEN_S: Final = 600.0

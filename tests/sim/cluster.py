@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable
 from random import Random
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from tests.lab.owner import Owner
 from tests.sim import checkers
 from tests.sim.machine import OVERLAY_NET, RETAIN_FAILED, SimulatedMachine

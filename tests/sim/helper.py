@@ -1,6 +1,6 @@
 """A machine's helper in virtual time: the real Server and Mesh, on the fakes of tests/contract.
 
-Only the loop of `Server.run`, which blocks in the kernel, and the exit in `privhelper/__main__.py` are modelled.
+Only the loop of `Server.run`, which blocks in the kernel, and the exit in `wesher/warden/__main__.py` are modelled.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from types import SimpleNamespace
 from typing import Any, Final
 from unittest.mock import patch
 
-from privhelper import server
-from privhelper.lifetime import NEVER, Cause, Lifetime, TunnelsLost
-from privhelper.mesh import Mesh
-from privhelper.protocol import Op, Peer, Violation
-from privhelper.schedule import LONGEST_PAUSE_S
-from privhelper.service_manager import ServiceManager
 from privhelper.wireguard import Reading
 from tests.contract.fakes import FakeDevice, FakeLink, FakeMachine
 from tests.sim.sockets import LineEnd
 from tests.sim.underlay import Underlay
 from wesher.common.host.clock import EPOCH_2020
+from wesher.warden import server
+from wesher.warden.lifetime import NEVER, Cause, Lifetime, TunnelsLost
+from wesher.warden.mesh import Mesh
+from wesher.warden.protocol import Op, Peer, Violation
+from wesher.warden.schedule import LONGEST_PAUSE_S
+from wesher.warden.service_manager import ServiceManager
 
 LINGER_S: Final = 300.0
 """How long a listening helper keeps the tunnels after the agent has disconnected without BYE. It is the default."""

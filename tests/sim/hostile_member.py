@@ -19,7 +19,7 @@ from itertools import count
 from random import Random
 from typing import Final
 
-from privhelper.addressing import Address, derive, is_derived
+from privhelper.bounds import Address
 from tests.sim.cluster import Cluster
 from tests.sim.machine import OVERLAY_NET, SimulatedMachine
 from tests.sim.network import KEY, PORT
@@ -51,6 +51,7 @@ from wesher.common.wire.messages import (
 from wesher.common.wire.packet import decrypt_packet, encrypt_packet
 from wesher.common.wire.stream import StreamReader, encrypt_stream
 from wesher.common.wire.timestamps import MIN_VALID_TIME_S, compute_max_valid_time
+from wesher.warden.addressing import derive, is_derived
 
 MAX_FAKES: Final = 20
 """Number of invented members at the same time. The time limit for recovery depends on it."""

@@ -26,11 +26,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
 
-from privhelper.addressing import Address, Network, derive
-from privhelper.options import AcceptedSubnet, AccessRule, Pinned
-from privhelper.protocol import Violation
-from privhelper.rules import Surroundings
-from privhelper.service_manager import ServiceManager
+from privhelper.bounds import Address, Network
 from tests.contract.fakes import FakeDevice, FakeMachine, Kernel, public_half
 from tests.lab.owner import Owner, as_argument
 from tests.sim.helper import LINGER_S, Helper, NotifyingLink, SilentDevice
@@ -57,6 +53,11 @@ from wesher.common.wire.envelope import GossipKey
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.faults import CommandRefused
 from wesher.owner.signing.token_ranges import choose_range
+from wesher.warden.addressing import derive
+from wesher.warden.options import AcceptedSubnet, AccessRule, Pinned
+from wesher.warden.protocol import Violation
+from wesher.warden.rules import Surroundings
+from wesher.warden.service_manager import ServiceManager
 
 ACCESS_RULES: Final = (AccessRule("*1"), AccessRule("*2"), AccessRule("*-*"))
 """For every machine with an owner. No packet is filtered, but checkers.py watches which addresses have which rights."""

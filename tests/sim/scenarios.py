@@ -23,7 +23,7 @@ from ipaddress import IPv4Network
 from random import Random
 from typing import Final
 
-from privhelper.addressing import Address, derive, is_edge
+from privhelper.bounds import Address
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.helper import SLOWEST
 from tests.sim.hostile_member import MAX_FAKES, Attacker
@@ -45,6 +45,7 @@ from wesher.common.wire.limits import CLUSTER_KEY_SIZE, NONCE_SIZE
 from wesher.common.wire.messages import UserMessage
 from wesher.common.wire.packet import encrypt_packet
 from wesher.common.wire.timestamps import MAX_CLOCK_SKEW_S
+from wesher.warden.addressing import derive, is_edge
 
 MESH: Final = SwimConfig.mesh()
 SPREAD: Final = 2 * MESH.push_pull_interval

@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from tests.sim.loop import VirtualLoop
 from tests.sim.network import SocketBuffer
 from tests.sim.underlay import Pipe, Underlay

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.hostile_member import Attacker, colliding_name
 from tests.sim.machine import SimulatedMachine

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.protocol import Op
 from tests.lab.owner import Owner
 from tests.sim.checkers import Names, find_mesh_problems
 from tests.sim.cluster import Cluster, Fault
@@ -17,6 +16,7 @@ from tests.sim.virtual_system import virtual_system
 from wesher.agent.helper.client import HelperClient
 from wesher.agent.mesh import peer_selection
 from wesher.agent.swim.membership import Membership
+from wesher.warden.protocol import Op
 
 
 def ends_with_fault(fault: str, scenario: str, seeds: Iterable[int] = range(10)) -> bool:
@@ -38,7 +38,7 @@ def test_a_violation_by_an_honest_agent_is_a_fault(monkeypatch):
 def test_two_peers_with_one_address_are_a_fault(monkeypatch):
     """Neither the agent nor the helper rejects duplicates here."""
     keep_duplicates(monkeypatch)
-    monkeypatch.setattr("privhelper.peer_table.PeerTable.find_rivals", lambda self, peer: set())
+    monkeypatch.setattr("wesher.warden.peer_table.PeerTable.find_rivals", lambda self, peer: set())
     assert ends_with_fault("two peers in force have the", "one_is_hostile")
 
 
@@ -79,7 +79,7 @@ def test_a_name_that_points_to_another_node_is_a_fault():
 
 
 def test_a_name_that_goes_with_its_tunnel_is_a_fault(monkeypatch):
-    monkeypatch.setattr("privhelper.names.Names.expire", lambda self, idle_s, revoked: self.release(*idle_s))
+    monkeypatch.setattr("wesher.warden.names.Names.expire", lambda self, idle_s, revoked: self.release(*idle_s))
     with virtual_system():
         cluster = Cluster(1)
         _, other = start_mesh(cluster, 2)
@@ -89,7 +89,7 @@ def test_a_name_that_goes_with_its_tunnel_is_a_fault(monkeypatch):
 
 
 def test_a_name_that_outlives_a_revocation_is_a_fault(monkeypatch):
-    monkeypatch.setattr("privhelper.names.Names.expire", lambda self, idle_s, revoked: None)
+    monkeypatch.setattr("wesher.warden.names.Names.expire", lambda self, idle_s, revoked: None)
     with virtual_system():
         cluster = Cluster(1)
         cluster.owner, cluster.approves_machines = Owner(net=cluster.overlay_net), True

@@ -8,7 +8,6 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.options import AcceptedSubnet
 from tests.sim.cluster import Cluster
 from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import GREETING, SPREAD, SYNC
@@ -16,6 +15,7 @@ from tests.sim.virtual_system import virtual_system
 from wesher.agent import subnets
 from wesher.common.config.options import Route
 from wesher.common.host.clock import monotonic
+from wesher.warden.options import AcceptedSubnet
 
 OFFICE = ip_network("192.168.7.0/24")
 SEEDS = (0, 2)  # these runs fail if a suspicion counts at once

@@ -8,7 +8,6 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.options import Pinned
 from tests.lab.owner import Owner
 from tests.sim import machine
 from tests.sim.cluster import Cluster
@@ -16,6 +15,7 @@ from tests.sim.virtual_system import virtual_system
 from wesher.agent import local_node
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
 from wesher.common.metadata.node import NodeMeta, encode
+from wesher.warden.options import Pinned
 
 
 class MixedMesh:

@@ -6,7 +6,6 @@ from functools import partial
 
 import pytest
 
-from privhelper.options import AcceptedSubnet
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
 from tests.sim.world.computer import Computer
@@ -18,6 +17,7 @@ from wesher.agent.swim.probing.dozing import MAX_SILENCE_S
 from wesher.common.config.options import Route
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.messages import NodeState
+from wesher.warden.options import AcceptedSubnet
 
 
 def get_state(observer: Computer, of: Computer) -> NodeState:

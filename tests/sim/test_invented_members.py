@@ -6,7 +6,6 @@ from itertools import count
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.sim.cluster import Cluster
 from tests.sim.machine import OVERLAY_NET, SimulatedMachine
 from tests.sim.network import KEY, PORT
@@ -20,6 +19,7 @@ from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.keyring import Keyring
 from wesher.common.wire.messages import Ack, Alive, Ping
 from wesher.common.wire.packet import decrypt_packet, encrypt_packet
+from wesher.warden.addressing import derive
 
 MAX_PEERS = 4
 GHOSTS = 12

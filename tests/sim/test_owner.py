@@ -122,7 +122,7 @@ def test_a_server_and_its_clone_both_report_that_they_share_a_name():
 
 
 def test_instances_that_come_and_go_leave_nothing_behind():
-    """Only their addresses stay blocked for a while, as privhelper/mesh.py explains."""
+    """Only their addresses stay blocked for a while, as wesher/warden/mesh.py explains."""
     with virtual_system():
         cluster = Cluster("churn")
         world = OwnedWorld(cluster, Kind.PUBLIC, (4,))

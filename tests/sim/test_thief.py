@@ -9,7 +9,7 @@ from itertools import count
 
 import pytest
 
-from privhelper.addressing import Address, Network, derive
+from privhelper.bounds import Address, Network
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.virtual_system import virtual_system
@@ -20,6 +20,7 @@ from tests.sim.world.thief import Proxy, Tactics, Thief, expect_revocation, rest
 from tests.sim.world.traffic import Traffic
 from wesher.agent.mesh.revocation_sources import RevocationSources
 from wesher.common.wire.extensions import AddressReport
+from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.guards("T-69")
 

@@ -9,15 +9,15 @@ from dataclasses import replace
 from ipaddress import ip_address, ip_network
 from typing import Any
 
-from privhelper import protocol
-from privhelper.addressing import derive
-from privhelper.options import Pinned
-from privhelper.protocol import Event, Op, Peer
 from tests.contract.fakes import FakeMachine, public_half
 from tests.lab.owner import NET, Owner
 from wesher.agent.helper.client import HelperClient, HelperRefused, PinnedPolicy, encode_request
 from wesher.agent.helper.session import HelperSession
 from wesher.common.metadata.node import AddressClaim
+from wesher.warden import protocol
+from wesher.warden.addressing import derive
+from wesher.warden.options import Pinned
+from wesher.warden.protocol import Event, Op, Peer
 
 PINNED = Pinned("self", NET, "wgoverlay", 51820, 1420, 1000, 0, True, "/etc/hosts")
 OWNER = Owner()

@@ -11,11 +11,11 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.addressing import derive
 from tests.lab import Kind, Lab, Node, Pinging, Router, make_public, until
 from tests.lab.backends import AUTO
 from tests.lab.mesh import INTERFACE, await_mesh, has_nothing_left, managed_names, peer_keys, public_key, start, status
 from tests.lab.split_layout import PREPARE, start_agent, start_helper
+from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.vm
 

@@ -19,8 +19,6 @@ import socket
 from collections.abc import Coroutine
 from typing import Any, Final
 
-from privhelper.protocol import Event as HelperEvent
-from privhelper.service_manager import ServiceManager
 from wesher.agent.address.addresses import Addresses
 from wesher.agent.address.advertised import AddressGone
 from wesher.agent.address.uplink import UplinkMonitor
@@ -46,6 +44,8 @@ from wesher.common.host.clock import monotonic
 from wesher.common.state.file import StateFile
 from wesher.common.state.saved_state import SavedState
 from wesher.common.wording.faults import Fault
+from wesher.warden.protocol import Event as HelperEvent
+from wesher.warden.service_manager import ServiceManager
 
 HELPER_STOP_TIMEOUT_S: Final = 1.0
 """How long the helper has to report that it is being stopped too. Container engines signal both processes at once."""

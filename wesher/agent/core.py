@@ -10,7 +10,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from privhelper.owner import is_signed
 from wesher.agent.helper.session import HelperSession
 from wesher.agent.local_node import LocalNode, encode_own_metadata
 from wesher.agent.mesh.known_nodes import KnownNodes
@@ -51,6 +50,7 @@ from wesher.common.state.file import StartError, StateFile
 from wesher.common.state.saved_state import SavedState
 from wesher.common.wire.keyring import Keyring
 from wesher.common.wire.limits import NONCE_SIZE
+from wesher.warden.owner import is_signed
 
 if TYPE_CHECKING:
     from wesher.agent.swim.door import Door

@@ -6,7 +6,7 @@
     4   a waiting `wesher leave` gets its answer
 
 Every stop takes these steps, and the others then expect this node back. Only `wesher leave` has them forget it, which
-in a mesh without an owner also releases its name (privhelper/names.py).
+in a mesh without an owner also releases its name (wesher/warden/names.py).
 
 With an owner, the last public node isn't forgotten if there are nodes behind NAT. It can't call those, so they have to
 keep looking for it, in case it is set up again.

@@ -16,7 +16,7 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.helper.session import HelperSession
 from wesher.agent.mesh.known_nodes import KnownNodes
 from wesher.agent.mesh.metadata_format_selection import MetaFormatSelector, read_go_format

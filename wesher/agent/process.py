@@ -24,9 +24,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
-from privhelper.owner import load_library
 from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
-from privhelper.service_manager import ServiceManager
 from wesher.agent.address.advertised import AddressGone, with_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.api.public import PublicFile
@@ -45,6 +43,8 @@ from wesher.common.state.file import StartError, StateFile, read_state
 from wesher.common.state.saved_state import MAX_STATE_FILE_BYTES, SavedState
 from wesher.common.wire.keyring import Keyring
 from wesher.common.wording.advice import update_setup
+from wesher.warden.owner import load_library
+from wesher.warden.service_manager import ServiceManager
 
 COLLECTION_INTERVAL_S: Final = 300.0  # a full garbage collection takes tens of milliseconds
 

@@ -6,7 +6,7 @@ import asyncio
 import signal
 from typing import Final
 
-from privhelper.protocol import Event as HelperEvent
+from wesher.warden.protocol import Event as HelperEvent
 
 _BLOCKED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 

@@ -20,9 +20,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from privhelper.addressing import Network
-from privhelper.options import AcceptedSubnet
-from privhelper.rules import matches_name
+from privhelper.bounds import Network
 from wesher.agent.core import Core
 from wesher.agent.events import EventHistory
 from wesher.agent.mesh.gateways import SubnetHealth
@@ -37,6 +35,8 @@ from wesher.common.metadata.node import decode_or_none
 from wesher.common.state.saved_state import LastState
 from wesher.common.wording.faults import Fault, encode_names, read_fault
 from wesher.common.wording.text import escape_name
+from wesher.warden.options import AcceptedSubnet
+from wesher.warden.rules import matches_name
 
 INTERVAL_S: Final = 1.0
 """The time between health checks, and also their timeout."""

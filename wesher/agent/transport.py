@@ -17,8 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
-from privhelper.addressing import Address
-from privhelper.protocol import Peer
+from privhelper.bounds import Address
 from wesher.agent.dialler import Dialler
 from wesher.agent.mesh import carrier_format as carrier
 from wesher.agent.mesh.packet_watch import PacketWatch
@@ -51,6 +50,7 @@ from wesher.common.wire.errors import WireError
 from wesher.common.wire.extensions import AddressRequest
 from wesher.common.wire.limits import MAX_DATAGRAM_BYTES
 from wesher.common.wire.view_query import HANDSHAKE_REQUEST, ReportRequest
+from wesher.warden.protocol import Peer
 
 _MAX_DATAGRAMS_PER_DRAIN: Final = 256
 """Datagrams read in one go, before the event loop gets to run something else. The last batch may exceed this."""

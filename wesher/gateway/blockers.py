@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.firewalls.foreign_rules import BaseChain, Packet, is_dropped
 from wesher.common.firewalls.managers import Manager, recognize
 from wesher.common.service.systemd import has_systemd

@@ -14,11 +14,12 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper import rtnetlink
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from privhelper.netlink import FAMILY, Netlink, attributes, connect
-from privhelper.rtnetlink import read_addresses
 from wesher.common.host.addresses import find_source_address
 from wesher.gateway.guests import Guest
+from wesher.warden import dumps
+from wesher.warden.dumps import read_addresses
 
 _SHORTEST_PREFIX_BITS: Final = 8
 _LINK_DOWN: Final = 0x10  # RTNH_F_LINKDOWN
@@ -64,7 +65,7 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
         return {}
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
         interfaces = {index: name for index, name in socket.if_nameindex() if name not in tunnels}
-        hops_by_route = rtnetlink.read_routes(routing, partial(_parse_route, subnets, interfaces))
+        hops_by_route = dumps.read_routes(routing, partial(_parse_route, subnets, interfaces))
 
     routes: list[KernelRoute] = []
     for hops in hops_by_route:
@@ -76,7 +77,7 @@ def find_route(address: Address) -> KernelRoute | None:
     """Return the most specific route to `address` in any table, or None if there is only a default route."""
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
         parse = partial(_parse_route, [ip_network(address)], dict(socket.if_nameindex()))
-        hops_by_route = rtnetlink.read_routes(routing, parse)
+        hops_by_route = dumps.read_routes(routing, parse)
     routes = [hop for hops in hops_by_route for hop in hops if not is_catch_all(hop.destination)]
     return max(routes, key=lambda route: route.destination.prefixlen, default=None)
 
@@ -99,7 +100,7 @@ def _parse_route(subnets: Collection[Network], interfaces: Mapping[int, str], bo
     if not (is_own_address or is_into_subnet):
         return None
 
-    indexes, _ = rtnetlink.next_hops(route_attributes)
+    indexes, _ = dumps.next_hops(route_attributes)
     names = [interfaces[index] for index in indexes if index in interfaces]
     has_carrier = not flags & _LINK_DOWN
     return [KernelRoute(destination, Exit(name, has_carrier=has_carrier)) for name in names]
@@ -142,5 +143,5 @@ def _parse_default_route(version: int, body: bytes) -> list[int] | None:
     family, prefix_length, *_, kind, _ = rtnetlink.ROUTE.unpack_from(body)
     if family != FAMILY[version] or prefix_length != 0 or kind != rtnetlink.UNICAST:
         return None
-    indexes, _ = rtnetlink.next_hops(attributes(body, rtnetlink.ROUTE.size))
+    indexes, _ = dumps.next_hops(attributes(body, rtnetlink.ROUTE.size))
     return indexes

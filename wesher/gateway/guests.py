@@ -26,7 +26,7 @@ from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
 from itertools import islice
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.config import expiry
 from wesher.common.config.guests import GUEST_MTU_BYTES
 from wesher.common.config.options import GUESTS_FILE

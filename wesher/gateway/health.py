@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.wording.faults import Fault
 from wesher.gateway.blockers import Blocker, Flow, find_blockers

@@ -23,7 +23,7 @@ from contextlib import closing, suppress
 from typing import Final
 
 from privhelper import rtnetlink
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.netlink import CREATE, FAMILY, REPLACE, Netlink, attribute, attributes, connect, u32, unpack_int
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import FILTERED_MARK

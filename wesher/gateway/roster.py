@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Annotated, Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.config.options import parse_interface
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.parsing.bounded_json import parse_json, to_json

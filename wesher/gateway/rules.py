@@ -34,8 +34,7 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address, Network
-from privhelper.options import AccessRule
+from privhelper.bounds import Address, Network
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.patterns import NameIndex
 from wesher.common.config.ports import ALL_TRAFFIC, PROTOCOLS, Ports
@@ -43,6 +42,7 @@ from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.policy.grants import Grant
 from wesher.common.policy.policy import Policy
 from wesher.gateway.guests import Guest
+from wesher.warden.options import AccessRule
 
 TABLE: Final = "wesher"
 

@@ -14,8 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from privhelper.addressing import Network
-from privhelper.options import AccessRule
+from privhelper.bounds import Network
 from wesher.common.config.options import GUESTS_FILE, NOBODY, Route, parse_access_rules, parse_interface
 from wesher.common.config.settings import Settings
 from wesher.common.output.messages import UserError, warn
@@ -27,6 +26,7 @@ from wesher.gateway.exit_filter import read_exit_filter
 from wesher.gateway.guests import read_claim, read_guests, read_link, read_port
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.state import read_plan
+from wesher.warden.options import AccessRule
 
 
 def read_forwarding(

@@ -21,7 +21,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from privhelper.options import AccessRule
 from wesher.common.config.expiry import check_expiry
 from wesher.common.config.options import parse_interface
 from wesher.common.config.ports import Ports
@@ -33,6 +32,7 @@ from wesher.common.policy.exit_filter import ExitFilter
 from wesher.gateway.exit_filter import format_exit_filter, parse_exit_filter
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
+from wesher.warden.options import AccessRule
 
 PLAN_FILE: Final = f"{GATEWAY_DIR}/plan.json"
 

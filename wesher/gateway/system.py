@@ -20,9 +20,8 @@ from contextlib import closing
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from privhelper.netlink import Netlink, connect
-from privhelper.rtnetlink import read_links
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
@@ -30,6 +29,7 @@ from wesher.gateway import interlock, state
 from wesher.gateway.exits import Exits, find_translated, read_other_addresses, read_uplinks
 from wesher.gateway.rules import Forwarding, Table, build_expiry_test, build_table, get_family
 from wesher.gateway.tables import Tables, list_active_chains, run_nft
+from wesher.warden.dumps import read_links
 
 VERSIONS: Final = (4, 6)
 

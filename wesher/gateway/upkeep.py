@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.config.options import GUESTS_FILE
 from wesher.common.host.files import read_text
 from wesher.common.host.programs import run_program

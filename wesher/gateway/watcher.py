@@ -24,7 +24,6 @@ from enum import Flag, auto
 from typing import Final
 
 from privhelper import netlink
-from privhelper.host_networks import GROUPS
 from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
 from wesher.common.output import messages
 from wesher.common.output.messages import UserError
@@ -40,6 +39,7 @@ from wesher.gateway.settings import adopt_running_rules
 from wesher.gateway.system import VERSIONS, apply_forwarding, is_forwarding, read_closed_interfaces
 from wesher.gateway.tables import Tables
 from wesher.gateway.upkeep import recording_verdicts
+from wesher.warden.host_networks import GROUPS
 
 _MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are
 _MAX_PAUSE_S: Final = 5.0

@@ -21,9 +21,7 @@ from typing import Final
 
 from nacl.bindings import crypto_scalarmult_base
 
-from privhelper.addressing import Network
-from privhelper.names import Admission
-from privhelper.record import NAMES_LINE_BYTES, Record
+from privhelper.bounds import Network
 from wesher.common.admission.own_certificate import find_approved_name
 from wesher.common.config.options import parse_node_name
 from wesher.common.host.reader import call_in_reader, delegate
@@ -36,6 +34,8 @@ from wesher.launcher.keys import locate_node_key, read_node_key
 from wesher.launcher.node_name import RecordedName, act_as_owner, read_record, record_name
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.blocking import locate_names_record
+from wesher.warden.names import Admission
+from wesher.warden.record import NAMES_LINE_BYTES, Record
 
 # What the reader reports in place of a name, which can't contain a space.
 _NO_CERTIFICATE: Final = "no certificate"

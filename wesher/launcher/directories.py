@@ -19,12 +19,12 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Final
 
 from privhelper.hosts import MAX_FILE
-from privhelper.options import Pinned
 from wesher.common.host.users import DAC_OVERRIDE, Credentials, act_as, has_capability
 from wesher.common.output import messages
 from wesher.common.output.messages import explain_open_error
 from wesher.launcher.hosts_cleanup import RetiredLines
 from wesher.launcher.spawn import LaunchError
+from wesher.warden.options import Pinned
 
 _LEGACY_FILE_NAME: Final = "state.json"  # the Go wesher 0.2.6's, which wesher/agent/state.py falls back to
 

@@ -28,7 +28,6 @@ from typing import Final, NamedTuple
 
 from pyroute2 import IPRoute, NetlinkError
 
-from privhelper.service_manager import ServiceManager
 from wesher.common.config.names import SplitDomain, parse_split_dns
 from wesher.common.config.settings import Settings
 from wesher.common.host.files import read_text, write_file
@@ -42,6 +41,7 @@ from wesher.launcher import split_dns
 from wesher.launcher.rival_domains import is_rival, take_rivals
 from wesher.launcher.units import link_unit
 from wesher.launcher.wireguard.link_setup import NO_LINK_LOCAL_ADDRESS
+from wesher.warden.service_manager import ServiceManager
 
 _CLAIM_FILE: Final = "/run/wesher-priv/{unit}.split-dns"
 """The agent's unit tests whether this exists, so that other nodes don't wait for Python."""

@@ -14,7 +14,6 @@ import sys
 
 from privhelper.access import commit
 from privhelper.netlink import Netlink, connect
-from privhelper.service_manager import ServiceManager
 from wesher.common.config.options import SANDBOX_OFF
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
@@ -27,6 +26,7 @@ from wesher.launcher.firewall.keeper import keep_loaded
 from wesher.launcher.firewall.names import name_egress_table
 from wesher.launcher.sandbox.egress import Egress, add_sets, list_chains
 from wesher.launcher.sockets import store_socket, take_listen_fds, wait_for_barrier
+from wesher.warden.service_manager import ServiceManager
 
 
 def confine_agent(unit: str) -> bool:

@@ -18,8 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from privhelper.addressing import Network
-from privhelper.options import Pinned
+from privhelper.bounds import Network
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import (
@@ -41,6 +40,7 @@ from wesher.common.output import messages
 from wesher.common.output.log import printable
 from wesher.launcher.node_name import read_recorded_name
 from wesher.version import VERSION
+from wesher.warden.options import Pinned
 
 _OPTIONS: Final = (*HELPER_OPTIONS, *LOG_OPTIONS)
 

@@ -12,16 +12,9 @@ from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Final, NoReturn
 
-from privhelper.configuration import CONFIGURATION_FD, Configuration
-from privhelper.host_networks import ALIAS
 from privhelper.hosts import OLD_BANNER
-from privhelper.log import Log
 from privhelper.netlink import Netlink
-from privhelper.options import Pinned
-from privhelper.resolvers import RESOLV_CONF
-from privhelper.rtnetlink import read_links
 from privhelper.sandbox import NET_ADMIN, NoSandbox
-from privhelper.service_manager import ServiceManager
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, Contact, describe_value
@@ -62,8 +55,15 @@ from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 from wesher.launcher.wireguard.notifications import subscribe_to_changes
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 from wesher.version import VERSION
+from wesher.warden.configuration import CONFIGURATION_FD, Configuration
+from wesher.warden.dumps import read_links
+from wesher.warden.host_networks import ALIAS
+from wesher.warden.log import Log
+from wesher.warden.options import Pinned
+from wesher.warden.resolvers import RESOLV_CONF
+from wesher.warden.service_manager import ServiceManager
 
-HELPER_MODULE: Final = "privhelper"
+HELPER_MODULE: Final = "wesher.warden"
 
 MAX_OPEN_FDS: Final = 64  # the helper needs about twelve
 

@@ -15,9 +15,7 @@ import sys
 from contextlib import closing, suppress
 from typing import NamedTuple, NoReturn
 
-from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
-from privhelper.service_manager import ServiceManager
 from wesher.common.config.options import SANDBOX_OFF, unquote_variables
 from wesher.common.config.settings import Settings
 from wesher.common.host.files import umask
@@ -52,6 +50,8 @@ from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error
+from wesher.warden.options import Pinned
+from wesher.warden.service_manager import ServiceManager
 
 log = logging.getLogger("helper")
 

@@ -29,8 +29,6 @@ from errno import EACCES
 from hashlib import blake2b
 from typing import Final
 
-from privhelper.options import Pinned
-from privhelper.owner import is_signed, revocation_statement
 from wesher.common.config.options import parse_cluster_key
 from wesher.common.host.files import write_file
 from wesher.common.host.users import Credentials, act_as
@@ -39,6 +37,8 @@ from wesher.common.output.messages import UserError
 from wesher.launcher.directories import hand_over_keys, has_permission
 from wesher.launcher.node_name import forget_name, read_recorded_name, record_name
 from wesher.launcher.spawn import LaunchError
+from wesher.warden.options import Pinned
+from wesher.warden.owner import is_signed, revocation_statement
 
 _MAX_REVOKED_BYTES: Final = 8 << 20  # 43,000 keys, more than any owner will revoke
 

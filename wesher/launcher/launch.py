@@ -28,10 +28,8 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from privhelper.addressing import Network
-from privhelper.options import Pinned
+from privhelper.bounds import Network
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
-from privhelper.service_manager import ServiceManager
 from wesher.common.config.agent import HELPER_FD, AgentConfig
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.names import SplitDomain
@@ -82,6 +80,8 @@ from wesher.launcher.spawn import (
 from wesher.launcher.wireguard import wireguard_go
 from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import try_kernel_wireguard
+from wesher.warden.options import Pinned
+from wesher.warden.service_manager import ServiceManager
 
 AGENT_MODULE: Final = "wesher.agent"
 

@@ -11,9 +11,7 @@ from functools import partial
 from ipaddress import IPv4Address
 from typing import Final
 
-from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
-from privhelper.service_manager import ServiceManager
 from wesher.common.address.bind import BindAddress, NoAddress, select_bind_address
 from wesher.common.config.agent import AgentConfig
 from wesher.common.config.options import (
@@ -51,6 +49,8 @@ from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
 from wesher.launcher.sockets import is_for_overlay, open_gossip_sockets, open_with_metrics
 from wesher.launcher.spawn import LaunchError
+from wesher.warden.options import Pinned
+from wesher.warden.service_manager import ServiceManager
 
 _CAPABILITIES_TO_CHANGE_USER: Final = {"CAP_SETUID": SETUID, "CAP_SETGID": SETGID, "CAP_SETPCAP": SETPCAP}
 """What root needs to start an unprivileged process as another user."""

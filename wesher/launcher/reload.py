@@ -1,4 +1,4 @@
-"""Give a running helper new access rules, guests and aliases. This is the other end of privhelper/reload.py.
+"""Give a running helper new access rules, guests and aliases. This is the other end of wesher/warden/reload.py.
 
     file                                  written by   holds
     /run/wesher-priv/SERVICE.rules        root         the new rules, until the helper has answered

@@ -24,14 +24,14 @@ from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
-from privhelper.addressing import Network
-from privhelper.service_manager import ServiceManager
+from privhelper.bounds import Network
 from wesher.common.config.options import MetricsEndpoint
 from wesher.common.host.addresses import IP_PKTINFO, IPV6_ADDR_PREFERENCES, PREFER_PUBLIC, UDP_GRO, is_of_this_host
 from wesher.common.output import messages
 from wesher.common.wording.faults import Fault
 from wesher.launcher import bpf
 from wesher.launcher.spawn import LaunchError
+from wesher.warden.service_manager import ServiceManager
 
 _FIRST_LISTEN_FD: Final = 3
 

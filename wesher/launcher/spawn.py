@@ -13,7 +13,7 @@ from wesher.common.host.users import close_fds_from
 from wesher.common.output.messages import UserError
 
 HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2, signal.SIGHUP)
-"""The helper handles all of these (`privhelper.server.SIGNALS`). The agent leaves SIGUSR2 blocked."""
+"""The helper handles all of these (`wesher.warden.server.SIGNALS`). The agent leaves SIGUSR2 blocked."""
 
 
 class LaunchError(UserError):

@@ -16,7 +16,6 @@ from glob import glob
 from typing import Any, Final
 
 from privhelper.hosts import make_banner
-from privhelper.options import AcceptedSubnet, Pinned
 from wesher.common.config.options import NODE_NAME_OPTION, OPTIONS_BY_NAME, contains_overlay_net
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions, build_pinned
@@ -51,6 +50,7 @@ from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interf
 from wesher.launcher.wireguard.held_names import restore_names
 from wesher.launcher.wireguard.overlaps import SubnetSettings
 from wesher.launcher.wireguard.unblocking import unblock_as_root
+from wesher.warden.options import AcceptedSubnet, Pinned
 
 _UNIT_DIRECTORIES: Final = (
     "/etc/systemd/system",

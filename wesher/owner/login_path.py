@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 
 
 class LoginPath(NamedTuple):

@@ -30,7 +30,7 @@ from wesher.owner.invocation import Invocation, set_invocation
 from wesher.version import VERSION
 
 if TYPE_CHECKING:
-    from privhelper.addressing import Address, Network
+    from privhelper.bounds import Address, Network
     from wesher.owner.local.project import Project
     from wesher.owner.rollout.enrolment import Choices
 

@@ -30,7 +30,7 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from privhelper.access import commit
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from privhelper.netlink import Change, Netlink
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import DNS_PORT

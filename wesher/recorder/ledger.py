@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.connections import files
 from wesher.admin.connections.files import Moment, State, Timekeeping
 from wesher.common.connections.entries import DAY_S, Connection, Gap, Span, Visit, join_spans, repeat

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from privhelper.addressing import Address
-from privhelper.rules import matches_name
+from privhelper.bounds import Address
 from wesher.admin.connections.identities import Identities, Identity
 from wesher.admin.guests.link import GuestTunnel
 from wesher.common.connections.entries import Connection, Gap, Visit, clip_rule
 from wesher.common.parsing.fields import read_address
 from wesher.gateway.roster import Roster
 from wesher.recorder.counters import Stage, Tally
+from wesher.warden.rules import matches_name
 
 
 def list_connections(

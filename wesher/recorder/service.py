@@ -20,8 +20,6 @@ from dataclasses import replace
 from typing import Final
 
 from privhelper.netlink import Netlink, connect
-from privhelper.rtnetlink import HostAddress, read_addresses
-from privhelper.service_manager import ServiceManager
 from wesher.admin.connections import files
 from wesher.admin.connections.files import Moment, State
 from wesher.admin.connections.identities import digest_rule, read_identities, read_own_guests
@@ -42,6 +40,8 @@ from wesher.recorder import surroundings
 from wesher.recorder.counters import Counters, Flow, Scope, Stage
 from wesher.recorder.ledger import HOUR_S, AnyEntry, Ledger
 from wesher.recorder.reading import list_connections, list_visits
+from wesher.warden.dumps import HostAddress, read_addresses
+from wesher.warden.service_manager import ServiceManager
 
 READING_INTERVAL_S: Final = 10
 """This is how exact the times are, and how much a power cut can lose."""

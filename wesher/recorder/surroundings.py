@@ -7,7 +7,7 @@ from dataclasses import replace
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.admin.connections.identities import Identities
 from wesher.common.connections.entries import Seen, Sighting, Surroundings
 from wesher.common.wording.text import Name

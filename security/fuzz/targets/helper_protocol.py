@@ -10,9 +10,9 @@ version. Promises:
 
 from dataclasses import astuple
 
-from privhelper.addressing import MAX_NAME
-from privhelper.protocol import Peer, Violation, decode_request
 from wesher.agent.helper.client import encode_request
+from wesher.warden.addressing import MAX_NAME
+from wesher.warden.protocol import Peer, Violation, decode_request
 
 
 def check(data: bytes) -> None:

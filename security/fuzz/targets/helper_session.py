@@ -28,17 +28,17 @@ from typing import Final
 from nacl.bindings import crypto_scalarmult
 from nacl.exceptions import RuntimeError as SodiumError
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.hosts import HostsFile, make_banner
-from privhelper.lifetime import TunnelsLost
-from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.protocol import CHUNK_BYTES, VERSION, Op, Peer, Violation, decode_request
-from privhelper.repairs import Repairs
-from privhelper.rules import PeerVerdict, Surroundings
 from security.fuzz.tape import Tape
 from security.fuzz.targets.hosts import open_file
 from tests.contract.fakes import FakeMachine, Kernel, public_half
 from wesher.agent.helper.client import encode_request
+from wesher.warden.lifetime import TunnelsLost
+from wesher.warden.options import AcceptedSubnet, Pinned
+from wesher.warden.protocol import CHUNK_BYTES, VERSION, Op, Peer, Violation, decode_request
+from wesher.warden.repairs import Repairs
+from wesher.warden.rules import PeerVerdict, Surroundings
 
 NET: Final = IPv4Network("10.0.0.0/28")
 """The overlay has only sixteen addresses, and each name has several of them. So addresses collide."""

@@ -12,7 +12,6 @@ import re
 from contextlib import suppress
 from ipaddress import ip_network
 
-from privhelper.resolvers import parse_resolv_conf
 from wesher.common.admission.encoding import parse_node_keys, parse_signature
 from wesher.common.admission.fingerprint import read_fingerprint
 from wesher.common.config.names import parse_aliases, parse_split_dns
@@ -25,6 +24,7 @@ from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.launcher.keys import _decode_text, _parse_private_key
 from wesher.owner.remote.connection import _parse_proxy_command, _parse_proxy_jump
 from wesher.owner.signing.record import parse_record
+from wesher.warden.resolvers import parse_resolv_conf
 
 _NOW = 1_800_000_000
 

@@ -16,11 +16,11 @@ from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from privhelper.options import Pinned
-from privhelper.protocol import Peer
 from privhelper.wireguard import UserspaceDevice
 from security.fuzz.tape import Tape
 from wesher.common.host.wireguard import Backend, parse_peers
+from wesher.warden.options import Pinned
+from wesher.warden.protocol import Peer
 
 SECRET: Final = "5ec7e7" * 11
 """An answer may contain this key, and an exception must not. `KEY` in an input stands for it."""

@@ -12,7 +12,7 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from tests.sim.underlay import Underlay
 from wesher.agent.swim.io import ALL_ON_LINK
 from wesher.common.wire.endpoint import Endpoint

@@ -22,8 +22,7 @@ from itertools import combinations, permutations
 from random import Random
 from typing import Final, Self
 
-from privhelper.addressing import Address
-from privhelper.options import AcceptedSubnet
+from privhelper.bounds import Address
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.world.computer import Computer
@@ -34,6 +33,7 @@ from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from tests.sim.world.wireguard import REJECT_AFTER_TIME_S
 from wesher.agent.mesh.traversal.attempts import PUNCH_REST_S
 from wesher.common.config.options import Route
+from wesher.warden.options import AcceptedSubnet
 
 HEAL_WITHIN_S: Final = 30.0
 

@@ -17,7 +17,7 @@ from itertools import count
 from random import Random
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
 from tests.sim.network import PORT

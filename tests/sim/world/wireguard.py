@@ -15,14 +15,14 @@ from ipaddress import IPv4Network, IPv6Network
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address, Network
-from privhelper.protocol import Peer
+from privhelper.bounds import Address, Network
 from tests.contract.fakes import FakeDevice, Kernel
 from tests.sim.world.host import TUNNEL_INDEX, Host
 from tests.sim.world.internet import Packet
 from wesher.common.host.clock import EPOCH_2020
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.wire.endpoint import Endpoint
+from wesher.warden.protocol import Peer
 
 REKEY_AFTER_TIME_S: Final = 120.0
 REJECT_AFTER_TIME_S: Final = 180.0

@@ -70,7 +70,7 @@ def measure_helper_start(program: Program) -> Iterator[Result]:
     with Lab(1) as lab:
         node = lab.nodes[0]
         running = program.start(node)
-        while "privhelper" not in command_line(running.pid):  # without a pause, because each millisecond counts
+        while "wesher.warden" not in command_line(running.pid):  # without a pause, because each millisecond counts
             assert running.alive(), running.last_words(10)
         began = read_cpu_seconds(running.pid)
         until(lambda: overlay_addresses(node), 20, "the helper has answered")

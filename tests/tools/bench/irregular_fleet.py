@@ -22,8 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from fleet_model import GUEST_NET, HUB, NET, Fleet, make_key, make_plan
 from nacl.public import PrivateKey
 
-from privhelper.addressing import Address, Network
-from privhelper.owner import CERTIFICATE, certificate_statement, revocation_statement, wrap_statement
+from privhelper.bounds import Address, Network
 from wesher.agent.api.topology import rules_report_to_json
 from wesher.agent.mesh.rules_report import make_rules_report
 from wesher.common.admission.encoding import encode_key
@@ -43,6 +42,7 @@ from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 from wesher.owner.remote.ssh import Root
+from wesher.warden.owner import CERTIFICATE, certificate_statement, revocation_statement, wrap_statement
 
 RELEASE: Final = "1.0.0-1"
 NEWCOMER: Final = "newcomer"  # a host with wesher installed, which is in no mesh

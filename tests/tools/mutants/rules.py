@@ -23,10 +23,6 @@ from dataclasses import dataclass, field
 from enum import EnumMeta
 from typing import Final
 
-from privhelper.lifetime import Cause
-from privhelper.names import Admission
-from privhelper.protocol import Event, Op, Topic
-from privhelper.rules import HostsVerdict, PeerVerdict
 from wesher.agent.mesh.paths.tunnel_silence import Verdict
 from wesher.agent.mesh.traversal.attempts import RelayReason
 from wesher.agent.swim.forgetting import ForgetDecision
@@ -37,6 +33,10 @@ from wesher.common.state.cluster_keys import KeyRole
 from wesher.common.state.saved_state import LastState
 from wesher.common.wire.extensions import KeyPhase
 from wesher.common.wire.messages import NodeState
+from wesher.warden.lifetime import Cause
+from wesher.warden.names import Admission
+from wesher.warden.protocol import Event, Op, Topic
+from wesher.warden.rules import HostsVerdict, PeerVerdict
 
 ALL: Final = None
 
@@ -242,34 +242,34 @@ SETS: Final = {
     ),
     "helper": Rules(
         modules={
-            "privhelper.addressing": ALL,
-            "privhelper.lifetime": ALL,
-            "privhelper.mesh": ALL,
-            "privhelper.names": ALL,
-            "privhelper.owner": ALL,
-            "privhelper.peer_table": ALL,
-            "privhelper.protocol": ALL,
-            "privhelper.rules": ALL,
-            "privhelper.schedule": ALL,
+            "wesher.warden.addressing": ALL,
+            "wesher.warden.lifetime": ALL,
+            "wesher.warden.mesh": ALL,
+            "wesher.warden.names": ALL,
+            "wesher.warden.owner": ALL,
+            "wesher.warden.peer_table": ALL,
+            "wesher.warden.protocol": ALL,
+            "wesher.warden.rules": ALL,
+            "wesher.warden.schedule": ALL,
         },
         enums=(Op, Topic, Event, PeerVerdict, HostsVerdict, Admission, Cause),
         tests=(
-            "tests/unit/privhelper/test_accepted_subnets.py",
-            "tests/unit/privhelper/test_access.py",
-            "tests/unit/privhelper/test_addressing.py",
-            "tests/unit/privhelper/test_blocked_addresses.py",
-            "tests/unit/privhelper/test_certificates.py",
-            "tests/unit/privhelper/test_lifetime.py",
-            "tests/unit/privhelper/test_mesh.py",
-            "tests/unit/privhelper/test_names.py",
-            "tests/unit/privhelper/test_owned_mesh.py",
-            "tests/unit/privhelper/test_peer_table.py",
-            "tests/unit/privhelper/test_record.py",
-            "tests/unit/privhelper/test_relays.py",
-            "tests/unit/privhelper/test_requests.py",
-            "tests/unit/privhelper/test_rules.py",
-            "tests/unit/privhelper/test_schedule.py",
-            "tests/unit/privhelper/test_signatures.py",
+            "tests/unit/warden/test_accepted_subnets.py",
+            "tests/unit/warden/test_access.py",
+            "tests/unit/warden/test_addressing.py",
+            "tests/unit/warden/test_blocked_addresses.py",
+            "tests/unit/warden/test_certificates.py",
+            "tests/unit/warden/test_lifetime.py",
+            "tests/unit/warden/test_mesh.py",
+            "tests/unit/warden/test_names.py",
+            "tests/unit/warden/test_owned_mesh.py",
+            "tests/unit/warden/test_peer_table.py",
+            "tests/unit/warden/test_record.py",
+            "tests/unit/warden/test_relays.py",
+            "tests/unit/warden/test_requests.py",
+            "tests/unit/warden/test_rules.py",
+            "tests/unit/warden/test_schedule.py",
+            "tests/unit/warden/test_signatures.py",
             "tests/unit/launcher/wireguard/test_overlay_check.py",
         ),  # without test_against_a_model.py, because each rule should have a test that explains it
         tables=True,

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from privhelper.addressing import derive, is_edge
 from tests.lab.mesh import overlay_addresses
 from tests.tools.soak.machine import SPLIT, SoakMachine
+from wesher.warden.addressing import derive, is_edge
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address

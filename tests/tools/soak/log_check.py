@@ -36,7 +36,9 @@ WIREGUARD: Final = re.compile(r"(DEBUG|INFO|ERROR): \(\w+\) ")
 def complaints(text: str, ending: str, *, has_moved: bool) -> Iterator[str]:
     """Yield the unexpected lines in the output of one process. `ending` is the way in which it ended."""
     allowed = (*ERRORS, (NAME_TAKEN, ALWAYS)) if has_moved else ERRORS
-    for line in filter(None, text.splitlines()):  # the helper puts a line break before each error (privhelper/log.py)
+    for line in filter(
+        None, text.splitlines()
+    ):  # the helper puts a line break before each error (wesher/warden/log.py)
         if not WIREGUARD.match(line) and not line.startswith(NEW_KEY) and not _is_allowed(line, ending, allowed):
             yield line
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from tests.lab import Daemon, Node, Router, bound, until, wesher_command
 from tests.lab.internet import attach
 from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS, rename, status

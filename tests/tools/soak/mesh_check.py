@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from privhelper.addressing import MAX_ATTEMPT, derive
 from tests.lab.mesh import INTERFACE, managed_names, overlay_addresses, overlay_routes, status
 from tests.tools.soak.machine import SoakMachine
+from wesher.warden.addressing import MAX_ATTEMPT, derive
 
 BANNER = f"# ! managed automatically by wesher interface {INTERFACE}"
 READ_SCRIPT = (

@@ -6,11 +6,12 @@ import base64
 from collections.abc import Iterator
 from typing import Final
 
-from privhelper.addressing import MAX_ATTEMPT, Network, derive, is_edge
+from privhelper.bounds import Network
 from tests.lab import Node, until
 from tests.lab.mesh import INTERFACE, peer_keys
 from tests.lab.owned_daemons import gossip_key_of, key_of, publish
 from tests.lab.owner import Owner
+from wesher.warden.addressing import MAX_ATTEMPT, derive, is_edge
 
 NODE_KEY_FILE: Final = f"/var/lib/wesher-priv/{INTERFACE}.key"
 REVOKED_FILE: Final = f"/var/lib/wesher-priv/{INTERFACE}.revoked"

@@ -23,7 +23,7 @@ from random import Random
 from threading import Event as Flag
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from tests.lab import Kind, Lab, Node, Router, bound, make_public, until, wesher_command
 from tests.lab.mesh import managed_names, overlay_addresses
 from tests.tools.soak import growth, log_check, mesh_check, recovery_limit

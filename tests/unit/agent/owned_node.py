@@ -11,9 +11,7 @@ from hashlib import sha256
 from ipaddress import IPv4Address
 from typing import Any, ParamSpec
 
-from privhelper.addressing import Address, derive
-from privhelper.options import Pinned
-from privhelper.protocol import Peer
+from privhelper.bounds import Address
 from tests.contract.fakes import public_half
 from tests.lab import bound
 from tests.lab.owner import NET, Owner
@@ -35,6 +33,9 @@ from wesher.common.wire.envelope import NONCE_SIZE, GossipKey
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wire.messages import Alive
 from wesher.common.wire.packet import encrypt_packet
+from wesher.warden.addressing import derive
+from wesher.warden.options import Pinned
+from wesher.warden.protocol import Peer
 
 TOKEN = Owner(b"\x05" * 32)
 

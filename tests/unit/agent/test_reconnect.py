@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from tests.lab import bound
 from tests.unit.agent.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.discovery.reconnect import MAX_CONCURRENT_EXCHANGES, Reconnector

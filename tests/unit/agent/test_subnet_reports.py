@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from privhelper.options import AcceptedSubnet
 from tests.unit.agent.mesh.members import NET, key, member
 from wesher.agent import subnets
 from wesher.agent.events import EventHistory
@@ -20,6 +19,7 @@ from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.common.state.saved_state import LastState, SavedNode
 from wesher.common.wording.faults import Fault, read_fault
+from wesher.warden.options import AcceptedSubnet
 
 OFFICE = ip_network("172.20.7.0/24")
 

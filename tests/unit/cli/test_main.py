@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 
 from privhelper.sandbox import NET_ADMIN
-from privhelper.service_manager import ServiceManager
 from tests.unit.command_line import set_addresses, subprocess_run
 from wesher.cli import main as cli
 from wesher.cli.daemon import run as daemon_command
@@ -28,6 +27,7 @@ from wesher.common.host.addresses import InterfaceAddress
 from wesher.launcher import plan
 from wesher.launcher.launch import LaunchPlan
 from wesher.launcher.spawn import LaunchError
+from wesher.warden.service_manager import ServiceManager
 
 KEY = bytes(range(32))
 KEY_TEXT = base64.b64encode(KEY).decode()

@@ -10,7 +10,7 @@ from ipaddress import ip_address, ip_network
 import pytest
 from dns import message, rcode
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.config.names import parse_aliases, parse_split_dns
 from wesher.common.dns import files
 from wesher.common.dns.files import Resolver

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.options import AccessRule
 from wesher.common.output.messages import UserError
 from wesher.common.policy.exit_filter import ExitFilter, PublicAddress
 from wesher.gateway import state
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
+from wesher.warden.options import AccessRule
 
 RULE = AccessRule("100%", ((8000, 8099),), ip_network("fd01::/64"))
 PHONE = Guest("phone", "", ip_address("fd02::2"), (ip_network("fd03::/64"),), excepted=(ip_network("fd04::/64"),))

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 from nacl.bindings import crypto_scalarmult_base
 
-from privhelper.addressing import derive
 from tests.lab.owner import Owner
 from wesher.common.host.users import READER_ID
 from wesher.common.state.saved_state import SavedLocalNode, SavedState, parse_state, render_state
 from wesher.common.wire.extensions import SignedStatement
 from wesher.launcher import approved_name
 from wesher.launcher.node_name import read_recorded_name
+from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.root
 

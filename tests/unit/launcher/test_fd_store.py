@@ -16,15 +16,15 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.service_manager import ServiceManager
 from tests.unit.ports import find_free_port
 from wesher.launcher import sockets
+from wesher.warden.service_manager import ServiceManager
 
 START = """
 import os, sys
 from ipaddress import ip_address
 from wesher.launcher import sockets as fd_store
-from privhelper.service_manager import ServiceManager
+from wesher.warden.service_manager import ServiceManager
 from wesher.launcher.sockets import bind
 os.environ["LISTEN_PID"] = str(os.getpid())
 notify = ServiceManager(os.environ)

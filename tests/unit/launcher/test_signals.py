@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from privhelper.server import SIGNALS
 from wesher.launcher.spawn import HANDLED_SIGNALS
+from wesher.warden.server import SIGNALS
 
 AFTER_EXEC = """
 import signal

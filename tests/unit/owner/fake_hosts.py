@@ -22,8 +22,7 @@ from typing import Any, Final
 
 from nacl.public import PrivateKey
 
-from privhelper.addressing import Address, Network, derive
-from privhelper.owner import is_signed
+from privhelper.bounds import Address, Network
 from wesher.admin.connections.search import select
 from wesher.agent.api.topology import rules_report_to_json
 from wesher.agent.mesh.rules_report import make_rules_report
@@ -47,6 +46,8 @@ from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 from wesher.owner.remote.handshake import Probe
+from wesher.warden.addressing import derive
+from wesher.warden.owner import is_signed
 
 NET: Final = ip_network("10.70.0.0/16")
 OK: Final = Outcome(0, b"", "")

@@ -8,7 +8,6 @@ from ipaddress import ip_address
 
 import pytest
 
-from privhelper.owner import revocation_statement
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost, make_key
 from wesher.common.admission.encoding import encode_key
@@ -16,6 +15,7 @@ from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import Identity, Losses, NewKeys, Trying
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
+from wesher.warden.owner import revocation_statement
 
 
 def answer_with(answer: object) -> Outcome:

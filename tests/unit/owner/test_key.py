@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.owner import is_signed
 from tests.unit.ssh_keys import make_ssh_key
 from wesher.common.config.options import describe_value, parse_owners
 from wesher.common.output.messages import CommandError
 from wesher.owner.local.key import OwnerKey
+from wesher.warden.owner import is_signed
 
 NET = ip_network("10.0.0.0/8")
 STATEMENTS = [b"first", b"second", b"third"]

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.owner import certificate_statement
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import OK, TIMED_OUT, make_key
 from wesher.common.config.options import describe_value
@@ -18,6 +17,7 @@ from wesher.common.rpc.protocol import Member, Refusal, encode
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
+from wesher.warden.owner import certificate_statement
 
 RULES = '["@web"]\nmembers = ["web*"]\n["db*"]\nallow = ["@web:5432"]'
 TOO_OLD = Outcome(2, b"", "wesher: error: this version does not understand the request; upgrade it\n")

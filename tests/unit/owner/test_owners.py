@@ -6,13 +6,13 @@ from ipaddress import ip_address
 
 import pytest
 
-from privhelper.owner import certificate_statement, revocation_statement
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import OK, TIMED_OUT, make_key
 from wesher.common.config.options import describe_value
 from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.rpc.protocol import Member
 from wesher.common.wording.text import Name
+from wesher.warden.owner import certificate_statement, revocation_statement
 
 DAVE = OwnerEntry(bytes(32), "dave")
 ELSEWHERE = ip_address("10.70.0.2")

@@ -10,8 +10,6 @@ from ipaddress import ip_address
 
 import pytest
 
-from privhelper.addressing import derive
-from privhelper.owner import certificate_statement, revocation_statement
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import NET, FakeHost, make_key
 from wesher.common.admission.encoding import encode_key
@@ -23,6 +21,8 @@ from wesher.common.rpc.protocol import Facts, GetFacts, Guest, Member, Token, de
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 from wesher.owner.signing.token_ranges import choose_range
+from wesher.warden.addressing import derive
+from wesher.warden.owner import certificate_statement, revocation_statement
 
 
 def get_fingerprint(host: FakeHost) -> str:

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.owner import certificate_statement
 from tests.lab import pages
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
@@ -15,6 +14,7 @@ from tests.unit.owner.model.edits import make_guest_key
 from wesher.common.admission.token import decode_token, encode_token
 from wesher.common.rpc.protocol import Refusal, Token, encode
 from wesher.owner.process import Outcome
+from wesher.warden.owner import certificate_statement
 
 pytestmark = pytest.mark.quick
 

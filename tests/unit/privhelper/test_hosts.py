@@ -24,7 +24,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from privhelper import hosts
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.hosts import MAX_FILE, make_banner, parse_names
 from wesher.launcher import hosts_cleanup
 from wesher.launcher.directories import HostsFileUnavailable, open_hosts_file

@@ -21,7 +21,7 @@ from typing import BinaryIO, NamedTuple
 
 import pytest
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.hosts import HostsFile, make_banner
 from tests.lab.ci import needs
 

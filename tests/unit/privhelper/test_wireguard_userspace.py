@@ -20,9 +20,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper import wireguard
-from privhelper.protocol import Op, Peer, encode_reply
 from privhelper.wireguard import Reading, UserspaceDevice
-from tests.unit.privhelper.helper_with_fakes import PINNED
+from tests.unit.warden.helper_with_fakes import PINNED
+from wesher.warden.protocol import Op, Peer, encode_reply
 
 KEY, KEY2 = b"\x11" * 32, b"\x22" * 32
 PEER = Peer(KEY, ip_address("192.0.2.7"), ip_address("10.1.2.3"), "node-a")

@@ -12,8 +12,7 @@ from typing import Any, Final
 
 import pytest
 
-from privhelper.addressing import Address
-from privhelper.rtnetlink import HostAddress
+from privhelper.bounds import Address
 from wesher.admin.connections import files, search
 from wesher.admin.connections.identities import Identities
 from wesher.admin.guests.link import GuestTunnel
@@ -26,6 +25,7 @@ from wesher.gateway.roster import Roster
 from wesher.recorder import service
 from wesher.recorder.counters import Flow, Scope, Stage, Tally
 from wesher.recorder.service import READING_INTERVAL_S, Recorder
+from wesher.warden.dumps import HostAddress
 
 NET: Final = ip_network("10.70.0.0/16")
 DB1, WEB1, WEB2, CI = NET[1], NET[2], NET[3], NET[4]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from privhelper.addressing import is_derived
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import StatementSet
 from wesher.admin.control.daemon import Daemon
@@ -14,6 +13,7 @@ from wesher.common.admission.statements import Certificate, Statements
 from wesher.common.config.start_options import StartOptions
 from wesher.common.output.messages import CommandError
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import is_derived
 
 _COPY_FAULTS: Final = frozenset((Fault.IS_COPY, Fault.APPROVED_AS_OTHER, Fault.KEY_SHARED))
 """With these faults, the certificate may be another host's, and a new name is part of the fix."""

@@ -9,7 +9,7 @@ from hashlib import sha256
 from ipaddress import ip_network
 from typing import NamedTuple
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.config.settings import Settings
 from wesher.common.connections.entries import Connection, SourceKind
 from wesher.common.policy.grants import FromGuest, FromNode, Grant, Target

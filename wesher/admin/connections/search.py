@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.connections import files
 from wesher.admin.connections.identities import Identities, digest_rule, read_identities, read_own_guests
 from wesher.admin.settings.clients import list_clients, list_tracked_clients

@@ -5,7 +5,7 @@ from calendar import monthrange
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar, Final, Literal
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.admin.control.answers import KnownMember, NodeStatus
 from wesher.common.config.options import (
     Contact,

@@ -16,7 +16,7 @@ from errno import ECONNREFUSED, ENETUNREACH
 from ipaddress import ip_address
 from typing import Final, Literal
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.diagnosis.probes import EndpointProbe, EndpointResult, OwnPort, ProbeSettings
 from wesher.admin.diagnosis.unprivileged import call_unprivileged
 from wesher.common.config.options import Contact

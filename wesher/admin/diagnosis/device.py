@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.diagnosis.health import SESSION_LIFETIME_S
 from wesher.admin.diagnosis.host.firewall import find_guest_port_fault

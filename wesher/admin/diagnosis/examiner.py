@@ -12,7 +12,7 @@ from errno import ECONNREFUSED
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.command_answers import End, InvitationData, Key, Tunnel, TunnelEnds
 from wesher.admin.control.daemon import Daemon

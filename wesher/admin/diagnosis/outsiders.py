@@ -10,7 +10,6 @@ import shlex
 from collections.abc import Iterator
 from ipaddress import ip_address
 
-from privhelper.rules import covers
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.examiner import resolve
@@ -20,6 +19,7 @@ from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.gateway.exits import find_route
 from wesher.launcher.wireguard.local_use import list_parts_in_use
 from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, is_trusted
+from wesher.warden.rules import covers
 
 
 def find_barriers(daemon: Daemon, status: NodeStatus, target: str) -> Iterator[Diagnosis]:

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from ipaddress import IPv4Address, ip_address
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
-from privhelper.rules import covers
+from privhelper.bounds import Network
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.examiner import TunnelExaminer, find_hosts_name
@@ -31,6 +30,7 @@ from wesher.common.output.messages import CommandError
 from wesher.common.output.screen import progress
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
+from wesher.warden.rules import covers
 
 _UNKNOWN_DEVICE: Final = (Fault.NO_SUCH_MACHINE, Fault.NO_NODE_THERE, Fault.STRANGER)
 

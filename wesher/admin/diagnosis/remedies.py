@@ -14,7 +14,7 @@ from base64 import b64decode
 from dataclasses import replace
 from ipaddress import ip_address
 
-from privhelper.addressing import Address, Network, derive, is_derived
+from privhelper.bounds import Address, Network
 from wesher.admin.control.answers import NodeStatus, OwnNode
 from wesher.admin.control.daemon import Daemon
 from wesher.common.admission.fingerprint import make_fingerprint
@@ -24,6 +24,7 @@ from wesher.common.service.running_helper import ConfiguredSettings, find_helper
 from wesher.common.wording.advice import update_setup
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name
+from wesher.warden.addressing import derive, is_derived
 
 
 def complete_remedies(status: NodeStatus, daemon: Daemon) -> NodeStatus:

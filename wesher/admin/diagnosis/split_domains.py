@@ -17,9 +17,8 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.hosts import parse_names
-from privhelper.rules import covers
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import MemberList
 from wesher.admin.control.daemon import Daemon
@@ -40,6 +39,7 @@ from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.launcher.sandbox.egress import is_confined
 from wesher.launcher.split_dns import select_tunnelled, select_unrouted
+from wesher.warden.rules import covers
 
 if TYPE_CHECKING:
     from wesher.common.dns.messages import Response

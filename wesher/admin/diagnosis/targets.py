@@ -24,7 +24,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.control.answers import ListedRoute, ListedSubnet, NodeStatus
 from wesher.admin.control.command_answers import ListedMember, MemberList, StatusAfterTraversal
 from wesher.admin.control.daemon import Daemon

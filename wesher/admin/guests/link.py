@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from nacl.public import PrivateKey
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.common.admission.encoding import encode_key

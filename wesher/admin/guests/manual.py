@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import InvitationData
 from wesher.admin.control.daemon import Daemon

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.admin.control.command_answers import InvitationData
 from wesher.admin.control.daemon import Daemon
 from wesher.common.admission.token import Invitation, TokenContact

@@ -30,8 +30,7 @@ from ipaddress import ip_address
 from math import inf
 from typing import Final, Generic, TypeVar
 
-from privhelper.addressing import Address
-from privhelper.owner import revocation_statement
+from privhelper.bounds import Address
 from wesher.admin.control.command_answers import ClusterKey, ContactAnswer
 from wesher.admin.diagnosis.probes import OtherClusterKey, exchange
 from wesher.admin.diagnosis.unprivileged import call_unprivileged
@@ -49,6 +48,7 @@ from wesher.common.wire.knock import DoorAnswer
 from wesher.common.wire.messages import Ack, ErrorReply, NodeState, Ping, PushPull
 from wesher.common.wire.view_query import decode_user_state, make_view_query, read_reports
 from wesher.common.wording.text import Name
+from wesher.warden.owner import revocation_statement
 
 OTHER_KEY: Final = 0
 """The failure of a contact that uses a different cluster key."""

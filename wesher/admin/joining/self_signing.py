@@ -14,8 +14,7 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, Final
 
-from privhelper.addressing import MAX_ATTEMPT, Network, derive
-from privhelper.owner import certificate_statement, is_signed
+from privhelper.bounds import Network
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import StatementSet
 from wesher.admin.control.statements import send_statements
@@ -31,6 +30,8 @@ from wesher.common.output.messages import CommandError
 from wesher.common.waiting import retry
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name
+from wesher.warden.addressing import MAX_ATTEMPT, derive
+from wesher.warden.owner import certificate_statement, is_signed
 
 if TYPE_CHECKING:
     from wesher.common.service.running_helper import ConfiguredSettings

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.admission.token import Invitation
 from wesher.common.config.changes import ANY_MARK, JOIN_MARK
 from wesher.common.config.options import DAEMON_OPTIONS, NODE_NAME_OPTION, OPTIONS_BY_NAME, describe_value

@@ -10,8 +10,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from privhelper.hosts import MAX_FILE, parse_names
-from privhelper.options import Pinned
-from privhelper.rules import HostsVerdict, add_suffix, judge_name
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from wesher.admin.readiness.start import (
     START_FAILURES,
@@ -46,6 +44,8 @@ from wesher.launcher.sandbox.prepare import (
     check_kernel_support,
     list_missing_features,
 )
+from wesher.warden.options import Pinned
+from wesher.warden.rules import HostsVerdict, add_suffix, judge_name
 
 
 def check_environment(start: PlannedStart) -> CheckOutput:

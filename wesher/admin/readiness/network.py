@@ -8,9 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from typing import Final
 
-from privhelper.addressing import MAX_ATTEMPT, Network
-from privhelper.options import Pinned
-from privhelper.rules import own_address
+from privhelper.bounds import Network
 from privhelper.sandbox import NET_ADMIN
 from wesher.admin.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault
 from wesher.admin.diagnosis.host.conntrack import find_small_table
@@ -46,6 +44,9 @@ from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
 from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
 from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
+from wesher.warden.addressing import MAX_ATTEMPT
+from wesher.warden.options import Pinned
+from wesher.warden.rules import own_address
 
 _KERNEL_WIREGUARD_UNKNOWN: Final = "cannot tell whether the kernel has WireGuard, because its modules are hidden here"
 

@@ -17,8 +17,7 @@ from functools import cached_property
 from ipaddress import IPv4Address
 from typing import Final, TypeVar
 
-from privhelper.addressing import Address
-from privhelper.options import Pinned
+from privhelper.bounds import Address
 from privhelper.sandbox import NET_ADMIN
 from wesher.admin.diagnosis.contacts import ContactResult, probe_contacts_as_agent
 from wesher.admin.diagnosis.probes import ProbeSettings
@@ -49,6 +48,7 @@ from wesher.launcher.plan import (
     read_given_key,
 )
 from wesher.launcher.spawn import LaunchError
+from wesher.warden.options import Pinned
 
 StartFailure = LaunchError | BadKeyFile | StartError
 START_FAILURES: Final = (LaunchError, BadKeyFile, StartError)

@@ -6,7 +6,7 @@ from contextlib import suppress
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import ListedMember, MemberList, StatementSet

@@ -16,8 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from privhelper.addressing import derive
-from privhelper.owner import certificate_statement, is_signed, revocation_statement
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import ListedMember, MemberList
 from wesher.admin.rpc.facts import read_own_settings
@@ -59,6 +57,8 @@ from wesher.common.wire.envelope import GossipKey
 from wesher.common.wording.text import Name
 from wesher.launcher.approved_name import read_public_key
 from wesher.launcher.keys import NodeKeys, encode_node_key, make_node_key
+from wesher.warden.addressing import derive
+from wesher.warden.owner import certificate_statement, is_signed, revocation_statement
 
 CONFIRM_TIMEOUT_S: Final = 60.0
 """How long a working node waits for the owner, who may first have to give up on a login at the old address."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import struct
 
-from privhelper.addressing import Network
-from privhelper.owner import PROOF, Proof, is_certified
-from privhelper.protocol import Peer
+from privhelper.bounds import Network
 from wesher.admin.control.command_answers import ListedMember
 from wesher.common.admission.encoding import parse_public_key
+from wesher.warden.owner import PROOF, Proof, is_certified
+from wesher.warden.protocol import Peer
 
 
 def is_signed_by(owner: bytes, net: Network, member: ListedMember) -> bool:

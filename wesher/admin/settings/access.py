@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from privhelper.addressing import Address
-from privhelper.rules import covers
+from privhelper.bounds import Address
 from wesher.admin.control.command_answers import ListedMember
 from wesher.admin.settings.clients import Client
 from wesher.common.config.ports import Ports
@@ -18,6 +17,7 @@ from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Source, T
 from wesher.common.policy.policy import Policy
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import NAMES_PORT
+from wesher.warden.rules import covers
 
 
 def leave_out_former_guests(

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.approvals.identity import refuse_unsigned_change
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.settings.clients import Client
 from wesher.admin.settings.verdict import (

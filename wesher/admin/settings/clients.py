@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from ipaddress import ip_address
 from typing import Final, Literal, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.netlink import Netlink, attributes, connect
 from wesher.common.host.addresses import find_source_address, is_of_this_host
 from wesher.common.host.netfilter import NETLINK_NETFILTER

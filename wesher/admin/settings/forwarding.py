@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.config.options import Route
 from wesher.common.host import clock
 from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S

@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.control.answers import NodeStatus, OwnNode
 from wesher.admin.control.command_answers import AcceptedStatements, Forgotten, ListedMember, MemberList
 from wesher.admin.control.daemon import Daemon

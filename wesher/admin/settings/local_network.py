@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from privhelper.sandbox import NET_ADMIN
 from wesher.common.host.users import has_capability
 from wesher.common.output.messages import CommandError

@@ -10,7 +10,7 @@ from contextlib import suppress
 from glob import escape, glob
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.admin.settings.file import SettingsFile
 from wesher.common.config.changes import NEW_MESH_MARK, append_marked
 from wesher.common.config.new_net import list_free_nets

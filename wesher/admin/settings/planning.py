@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import ListedMember, MemberList
 from wesher.admin.control.daemon import Daemon

@@ -11,15 +11,15 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from privhelper.addressing import Address
-from privhelper.options import AcceptedSubnet
-from privhelper.rules import matches_name
+from privhelper.bounds import Address
 from wesher.admin.control.command_answers import ListedMember
 from wesher.admin.settings.access import locate
 from wesher.admin.settings.clients import Client
 from wesher.common.config.options import describe_value
 from wesher.common.policy.grants import FromNode
 from wesher.common.policy.policy import Policy
+from wesher.warden.options import AcceptedSubnet
+from wesher.warden.rules import matches_name
 
 
 class Loss(NamedTuple):

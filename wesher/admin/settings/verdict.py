@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.command_answers import TunnelEnds
 from wesher.admin.control.daemon import Daemon

@@ -13,7 +13,7 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.dialler import Dialler
 from wesher.agent.discovery.join import resolve
 from wesher.agent.local_node import LocalNode

@@ -22,7 +22,7 @@ from math import inf
 from random import Random
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.address.advertised import resolve_contacts
 from wesher.agent.discovery.join import list_endpoints
 from wesher.agent.local_node import LocalNode

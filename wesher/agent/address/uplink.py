@@ -15,7 +15,7 @@ from collections.abc import Collection
 from math import inf
 from typing import Final, Protocol
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.common.host.addresses import find_default_route_sources, is_of_this_host

@@ -18,7 +18,7 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.api.metrics import MetricsPage, format_metrics
 from wesher.agent.api.public import build_public_view
 from wesher.agent.api.server import CommandHandler, QueryHandler

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import h11
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.host.addresses import find_source_address
 from wesher.common.wording.faults import CommandRefused, Fault
 

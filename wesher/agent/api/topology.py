@@ -16,7 +16,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.api.status import STATE_NAMES
 from wesher.agent.swim.event import ViewQueryFinished
 from wesher.agent.swim.member import Member

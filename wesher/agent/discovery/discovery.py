@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from ipaddress import ip_address
 from random import Random
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.core import Core
 from wesher.agent.discovery.join import ClusterJoin, list_endpoints
 from wesher.agent.discovery.member_addresses import MemberAddresses

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from privhelper.addressing import Address, Network
-from privhelper.rules import covers
+from privhelper.bounds import Address, Network
 from wesher.agent.swim.member import Identity
 from wesher.common.host.addresses import find_source_address, is_broadcast, is_of_this_host
 from wesher.common.metadata.node import decode_or_none
 from wesher.common.wire.endpoint import is_private, is_same_link
+from wesher.warden.rules import covers
 
 
 class MemberAddresses:

@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySchedule
 from wesher.agent.mesh.known_nodes import KnownNodes

@@ -1,4 +1,4 @@
-"""The agent's end of the helper protocol (privhelper/protocol.py), with one method for each request.
+"""The agent's end of the helper protocol (wesher/warden/protocol.py), with one method for each request.
 
 One request is outstanding at a time, and events may arrive between replies. Every request raises HelperGone once the
 connection is lost, and HelperRefused if the helper couldn't carry it out.
@@ -20,14 +20,15 @@ from errno import ENODEV, EPROTO, EPROTONOSUPPORT
 from ipaddress import ip_address, ip_network
 from typing import Final, NamedTuple, Self
 
-from privhelper import protocol
-from privhelper.addressing import MAX_ATTEMPT, Address, Network
-from privhelper.options import Pinned, parse_pinned
-from privhelper.protocol import LAYOUTS, Event, Op, Peer, Topic
-from privhelper.rules import HostsVerdict, PeerVerdict
+from privhelper.bounds import Address, Network
 from wesher.common.config.guests import GuestAddress, parse_guests
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import Backend, PeerParser
+from wesher.warden import protocol
+from wesher.warden.addressing import MAX_ATTEMPT
+from wesher.warden.options import Pinned, parse_pinned
+from wesher.warden.protocol import LAYOUTS, Event, Op, Peer, Topic
+from wesher.warden.rules import HostsVerdict, PeerVerdict
 
 _GONE: Final = -1  # in place of a reply's errno, if the connection was lost
 

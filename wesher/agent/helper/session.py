@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from errno import EADDRNOTAVAIL
 from typing import Final
 
-from privhelper.addressing import Address
-from privhelper.protocol import Peer
+from privhelper.bounds import Address
 from wesher.agent.helper.client import HelperClient, HelperGone, HelperRefused, PinnedPolicy
 from wesher.agent.mesh.own_address import order_first_attempts, restore_address_claim
 from wesher.agent.mesh.peer_selection import Policy
@@ -23,6 +22,7 @@ from wesher.common.config.options import describe_value
 from wesher.common.host.clock import seconds_since_2020
 from wesher.common.metadata.node import AddressClaim
 from wesher.common.state.saved_state import SavedState
+from wesher.warden.protocol import Peer
 
 HELPER_WARNING_DELAY_S: Final = 5.0
 """How long to wait for the helper's greeting before logging a warning. The agent keeps waiting afterwards."""

@@ -24,7 +24,7 @@ from collections.abc import Collection, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.address.advertised import resolve_contacts
 from wesher.agent.core import Core
 from wesher.agent.discovery.member_addresses import MemberAddresses

@@ -17,7 +17,7 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import Final, Protocol, TypeVar
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 
 
 class Standing(Enum):

@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from privhelper.protocol import Peer
 from wesher.common.host.peer_status import PeerStatus
+from wesher.warden.protocol import Peer
 
 TEST_INTERVAL_S: Final = 0.5
 MAX_SILENCE_S: Final = 2.0  # Linux sends one ICMP error per second to each address

@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
-from privhelper.options import AcceptedSubnet
-from privhelper.rules import matches_name
+from privhelper.bounds import Network
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.warden.options import AcceptedSubnet
+from wesher.warden.rules import matches_name
 
 SUSPICION_DELAY_S: Final = 1.0
 """How long a suspicion of a gateway, or its refutation, must last to count. A live member refutes faster than this,

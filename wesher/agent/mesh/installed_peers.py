@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from privhelper.addressing import Address
-from privhelper.options import Pinned
-from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import can_relay
+from privhelper.bounds import Address
 from wesher.common.host.peer_status import AllowedIps, PeerStatus
+from wesher.warden.options import Pinned
+from wesher.warden.protocol import LEARNED, Peer
+from wesher.warden.rules import can_relay
 
 Statuses = Mapping[bytes, PeerStatus]
 """What WireGuard reports, by public key."""

@@ -24,7 +24,7 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.swim.member import Member
 from wesher.common.admission.statements import is_valid_peer_name
 from wesher.common.metadata.node import is_hidden, is_revoked, is_transient, read_overlay_addr

@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.swim.member import Identity
 from wesher.common.address.answers import (
     AddressAnswer,

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable, Mapping
 from math import ceil
 from typing import NamedTuple
 
-from privhelper.protocol import Peer
 from wesher.common.config.timing import MAX_DEFERRAL_S
 from wesher.common.host.peer_status import PeerStatus
+from wesher.warden.protocol import Peer
 
 
 class _Deferral(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.agent.swim.member import Member
 from wesher.common.metadata.node import decode_or_none
 from wesher.common.wire.endpoint import Endpoint

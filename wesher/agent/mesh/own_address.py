@@ -12,14 +12,15 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_edge
-from privhelper.rules import covers
+from privhelper.bounds import Address, Network
 from wesher.agent.mesh.address_claims import Claimant
 from wesher.agent.mesh.peer_selection import PeerCandidate, Policy, make_peer
 from wesher.agent.swim.member import Member
 from wesher.common.metadata.node import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
 from wesher.common.state.saved_state import SavedState
 from wesher.common.wire.timestamps import MIN_VALID_TIME_S, compute_max_valid_time, is_in_future
+from wesher.warden.addressing import MAX_ATTEMPT, derive, is_edge
+from wesher.warden.rules import covers
 
 if TYPE_CHECKING:
     from random import Random

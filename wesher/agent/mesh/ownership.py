@@ -21,11 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address
-from privhelper.options import Pinned
-from privhelper.owner import Proof, get_token_prefix_length, is_certified, is_signed
-from privhelper.protocol import Peer
-from privhelper.rules import is_low_order, needs_certificate
+from privhelper.bounds import Address
 from wesher.agent.mesh.revocation_digests import RevocationsByOwner, do_digests_agree
 from wesher.common.admission.own_certificate import find_approved_name
 from wesher.common.admission.statements import (
@@ -50,6 +46,10 @@ from wesher.common.wire.extensions import (
 )
 from wesher.common.wire.knock import ApprovalRequest, Knock
 from wesher.common.wire.limits import MAX_SENT_STATEMENTS
+from wesher.warden.options import Pinned
+from wesher.warden.owner import Proof, get_token_prefix_length, is_certified, is_signed
+from wesher.warden.protocol import Peer
+from wesher.warden.rules import is_low_order, needs_certificate
 
 MAX_EXPIRED_CALLERS: Final = 3  # they are only for a message
 

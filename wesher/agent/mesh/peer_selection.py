@@ -30,17 +30,17 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
-from privhelper.options import Pinned
-from privhelper.owner import PROOF, get_token_prefix_length
-from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer, needs_certificate
+from privhelper.bounds import Address
 from wesher.agent.mesh.address_claims import Claimant
 from wesher.agent.swim.member import Member
 from wesher.common.admission.statements import is_valid_peer_name
 from wesher.common.metadata.node import AddressClaim, MetaError, MetaFault, NodeMeta, decode, decode_or_none
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import escape_name
+from wesher.warden.options import Pinned
+from wesher.warden.owner import PROOF, get_token_prefix_length
+from wesher.warden.protocol import LEARNED, Peer
+from wesher.warden.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer, needs_certificate
 
 _ENDPOINT_VERDICTS: Final = (PeerVerdict.ENDPOINT_CLASS, PeerVerdict.ENDPOINT_OVERLAY)
 

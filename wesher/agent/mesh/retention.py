@@ -26,8 +26,6 @@ from collections.abc import Callable, Iterable, Mapping
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.options import Pinned
-from privhelper.protocol import Peer
 from wesher.agent.mesh.peer_selection import build_peer, get_unique_attributes
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.name_takeovers import TAKEOVER_TIMEOUT_S
@@ -36,6 +34,8 @@ from wesher.common.metadata.node import decode_or_none
 from wesher.common.state.saved_state import LastState, SavedNode
 from wesher.common.wire.endpoint import make_endpoint
 from wesher.common.wire.messages import NodeState
+from wesher.warden.options import Pinned
+from wesher.warden.protocol import Peer
 
 CONFIRMATION_TIMEOUT_S: Final = 30.0
 """How long after the first push/pull gossip has to mention an adopted peer."""

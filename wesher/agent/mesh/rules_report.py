@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from privhelper.options import AccessRule, Pinned
 from wesher.common.config.guests import GuestAddress
 from wesher.common.policy.digest import digest_policy
 from wesher.common.policy.policy import Policy
 from wesher.common.wire.extensions import AcceptedRoute, RulesReport
+from wesher.warden.options import AccessRule, Pinned
 
 
 @lru_cache(maxsize=1)  # any member can ask, and the policy's indexes take time to build

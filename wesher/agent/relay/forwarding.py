@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.relay.queues import DATA, MIN_DATA_BYTES, RelayQueues
 from wesher.common.wire.endpoint import Endpoint
 

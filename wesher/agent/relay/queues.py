@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 
 DATA: Final = b"\x04\0\0\0"
 MIN_DATA_BYTES: Final = 32

@@ -21,8 +21,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive
-from privhelper.rules import own_address
+from privhelper.bounds import Address, Network
 from wesher.agent.helper.client import HelperClient, HelperRefused
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.known_nodes import KnownNodes
@@ -35,6 +34,8 @@ from wesher.common.host.clock import monotonic, seconds_since_2020
 from wesher.common.metadata.node import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
 from wesher.common.wording.faults import Fault, read_fault
 from wesher.common.wording.text import escape_name
+from wesher.warden.addressing import MAX_ATTEMPT, derive
+from wesher.warden.rules import own_address
 
 MIN_CHECK_INTERVAL_S: Final = 0.1
 """Each check goes through all members, so checks are this far apart however often the membership changes."""

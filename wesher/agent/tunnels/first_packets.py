@@ -18,11 +18,11 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.addressing import Address
-from privhelper.protocol import Peer
+from privhelper.bounds import Address
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.paths.tunnel_rules import FIRST_PACKET_SPREAD_PER_PEER_S
 from wesher.common.config.options import DISCARD_PORT
+from wesher.warden.protocol import Peer
 
 LOWER_KEY_PACKET_DELAY_S: Final = 0.3
 HIGHER_KEY_PACKET_DELAY_S: Final = 0.9

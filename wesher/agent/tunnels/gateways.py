@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from privhelper.addressing import Network
-from privhelper.options import AcceptedSubnet
-from privhelper.protocol import Peer
+from privhelper.bounds import Network
 from wesher.agent.mesh.gateways import SUSPICION_DELAY_S, Gateway, GatewayLiveness, get_network_bits, rank_gateways
 from wesher.agent.mesh.known_nodes import KnownNodes
 from wesher.agent.swim.member import Member
@@ -16,6 +14,8 @@ from wesher.common.host.clock import monotonic
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
 from wesher.common.metadata.node import decode_or_none
 from wesher.common.wire.messages import NodeState
+from wesher.warden.options import AcceptedSubnet
+from wesher.warden.protocol import Peer
 
 
 class SubnetGateways:

@@ -18,7 +18,6 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
 
-from privhelper.protocol import Peer
 from wesher.agent.helper.client import HelperClient
 from wesher.agent.local_node import LocalNode
 from wesher.agent.swim.event import (
@@ -40,6 +39,7 @@ from wesher.agent.waiting import wait_for_event
 from wesher.common.config.options import DISCARD_PORT
 from wesher.common.metadata.node import has_claim
 from wesher.common.wire.endpoint import Endpoint
+from wesher.warden.protocol import Peer
 
 REQUEST_INTERVALS_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)  # the wait before each attempt after a change
 

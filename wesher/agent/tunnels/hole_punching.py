@@ -15,8 +15,6 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Final
 
-from privhelper.protocol import Peer
-from privhelper.rules import is_nat_endpoint
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.traversal import liveness
 from wesher.agent.mesh.traversal.attempts import MAX_PAUSE_S, MIN_INTERVAL_S, PROBING_S, Attempt, RelayReason, Schedule
@@ -38,6 +36,8 @@ from wesher.common.host.addresses import find_ipv6_sender, find_source_address, 
 from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.wire.endpoint import Endpoint
+from wesher.warden.protocol import Peer
+from wesher.warden.rules import is_nat_endpoint
 
 REPEAT_INTERVAL_S: Final = 0.5
 MAX_REPEATS: Final = 8  # for each step of the negotiation; the longest takes three round trips to the relay

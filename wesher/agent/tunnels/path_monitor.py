@@ -21,9 +21,7 @@ from ipaddress import ip_address
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import is_carried, is_nat_endpoint, needs_certificate
+from privhelper.bounds import Address
 from wesher.agent.discovery.member_addresses import MemberAddresses
 from wesher.agent.helper.client import HelperClient
 from wesher.agent.local_node import LocalNode
@@ -43,6 +41,8 @@ from wesher.common.host.peer_status import PeerStatus
 from wesher.common.metadata.node import decode_or_none, is_hidden, read_overlay_addr
 from wesher.common.wire.endpoint import Endpoint, is_private, is_same_link
 from wesher.common.wire.messages import NodeState
+from wesher.warden.protocol import LEARNED, Peer
+from wesher.warden.rules import is_carried, is_nat_endpoint, needs_certificate
 
 KEEPALIVE_INTERVAL_S: Final = 25.0
 """Most routers forget a UDP flow after 30 s."""

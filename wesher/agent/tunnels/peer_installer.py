@@ -6,11 +6,11 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
-from privhelper.protocol import MAX_PEER_RECORDS, Peer
-from privhelper.rules import PeerVerdict
 from wesher.agent.helper.client import HelperClient, HelperRefused
 from wesher.agent.helper.session import HelperSession
 from wesher.agent.mesh.installed_peers import InstalledPeers, Statuses
+from wesher.warden.protocol import MAX_PEER_RECORDS, Peer
+from wesher.warden.rules import PeerVerdict
 
 log = logging.getLogger("agent")
 

@@ -19,9 +19,7 @@ from ipaddress import ip_network
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address, Network
-from privhelper.protocol import Op, Peer
-from privhelper.rules import HostsVerdict, PeerVerdict, covers, needs_certificate
+from privhelper.bounds import Address, Network
 from wesher.agent.events import LogRateLimit
 from wesher.agent.helper.client import HelperClient, HelperRefused, NameReport
 from wesher.agent.local_node import LocalNode
@@ -43,6 +41,8 @@ from wesher.common.host.clock import EPOCH_2020, monotonic, seconds_since_2020
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.metadata.node import is_revoked, is_transient
 from wesher.common.wording.faults import Fault, read_fault
+from wesher.warden.protocol import Op, Peer
+from wesher.warden.rules import HostsVerdict, PeerVerdict, covers, needs_certificate
 
 RETRY_INTERVAL_S: Final = 5.0
 """The wait before resending a set that the kernel has refused in part."""

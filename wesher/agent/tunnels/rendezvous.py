@@ -13,7 +13,7 @@ import asyncio
 from collections import OrderedDict
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.mesh.traversal.attempts import MAX_PAUSE_S
 from wesher.agent.mesh.traversal.datagrams import Go, Locate, Located, Ready, TraversalMessage, encode_traversal
 from wesher.agent.relay.forwarding import PacketRelay

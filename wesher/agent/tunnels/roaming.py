@@ -17,7 +17,6 @@ import asyncio
 from collections.abc import Collection
 from typing import Final
 
-from privhelper.protocol import Peer
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.paths.tunnel_silence import BRIEF_PATIENCE_S
 from wesher.agent.mesh.traversal.datagrams import Probe, encode_traversal
@@ -28,6 +27,7 @@ from wesher.agent.tunnels.path_monitor import PathMonitor
 from wesher.common.host.addresses import find_default_route_sources
 from wesher.common.host.clock import monotonic
 from wesher.common.wire.endpoint import Endpoint
+from wesher.warden.protocol import Peer
 
 TEST_PACKET_INTERVAL_S: Final = 0.125
 

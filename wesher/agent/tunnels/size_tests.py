@@ -13,8 +13,7 @@ from math import inf
 from random import Random
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
-from privhelper.protocol import Peer
+from privhelper.bounds import Address
 from wesher.agent.mesh.paths.mtu import WIDE, Measurement, Watch
 from wesher.agent.mesh.traversal.datagrams import SizeProbe, encode_traversal
 from wesher.agent.transport import GossipTransport
@@ -25,6 +24,7 @@ from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Fault, encode_names
+from wesher.warden.protocol import Peer
 
 MAX_RUNNING_TESTS: Final = 16
 """Tests only start when WireGuard's counters are read, so this also limits what they cost in a large mesh."""

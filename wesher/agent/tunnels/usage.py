@@ -7,8 +7,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from privhelper.addressing import Address
-from privhelper.protocol import Peer
+from privhelper.bounds import Address
 from wesher.agent.mesh.packet_watch import PacketWatch
 from wesher.agent.mesh.traversal.demand import Demand
 from wesher.agent.swim.node import Node
@@ -16,6 +15,7 @@ from wesher.agent.transport import GossipTransport
 from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.metadata.node import is_gateway
+from wesher.warden.protocol import Peer
 
 ALERT_AFTER_USE_S: Final = 60.0
 """Bridges the pauses of somebody who is typing, and those of a program whose path has just broken."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import click
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.admin.settings.forwarding import update_forwarding
 from wesher.cli.options import OptionType
 from wesher.cli.terminal import show

@@ -12,7 +12,7 @@ from typing import Final
 
 import click
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.guests.listing import list_guests
 from wesher.cli.options import complete_guest, pass_daemon

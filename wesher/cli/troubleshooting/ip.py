@@ -10,7 +10,7 @@ from contextlib import closing
 
 import click
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import MemberList
 from wesher.admin.control.daemon import Daemon

@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.admin.settings.local_network import describe_local_use, end_local_use, use_local_network
 from wesher.cli.terminal import show
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from enum import IntEnum, auto
 from typing import NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.wire.endpoint import is_private, is_same_link
 from wesher.common.wire.extensions import AddressReport
 

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 
-from privhelper.addressing import Address, is_foreign_unicast
+from privhelper.bounds import Address, is_foreign_unicast
 from wesher.common.host.addresses import InterfaceAddress, InterfaceKind
 from wesher.common.wire.endpoint import is_private
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.wire.endpoint import Endpoint, is_private, is_same_link
 
 MAX_ROUTE_LOOKUPS: Final = 32

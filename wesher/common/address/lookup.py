@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.address.bind import encode_address, find_vpn_interfaces, list_usable_addresses
 from wesher.common.address.choice import CurrentAddress, Host, choose_address
 from wesher.common.config.agent import AgentConfig

@@ -6,9 +6,9 @@ import base64
 import re
 from typing import Final
 
-from privhelper.owner import revocation_statement
 from wesher.common.wire.limits import SIGNATURE_SIZE
 from wesher.common.wording.text import replace_unprintable
+from wesher.warden.owner import revocation_statement
 
 _PUBLIC_KEY_BYTES: Final = 32
 _PUBLIC_KEY_CHARS: Final = 44

@@ -15,9 +15,9 @@ import re
 from hashlib import sha256
 from typing import Final
 
-from privhelper.addressing import Address
-from privhelper.owner import certificate_statement
+from privhelper.bounds import Address
 from wesher.common.output.messages import CommandError
+from wesher.warden.owner import certificate_statement
 
 _KEY_DIGITS: Final = 20
 _ADDRESS_DIGITS: Final = 4

@@ -18,8 +18,7 @@ from typing import Final
 
 from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
-from privhelper.addressing import MAX_NAME, Network
-from privhelper.owner import revocation_statement, token_statement, wrap_statement
+from privhelper.bounds import Network
 from wesher.common.config.options import parse_name_pattern
 from wesher.common.host.clock import EPOCH_2020, seconds_since_2020
 from wesher.common.host.deadlines import parse_deadline
@@ -27,6 +26,8 @@ from wesher.common.output.messages import CommandError
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wire.limits import SIGNATURE_SIZE
 from wesher.common.wire.timestamps import MIN_VALID_TIME_S
+from wesher.warden.addressing import MAX_NAME
+from wesher.warden.owner import revocation_statement, token_statement, wrap_statement
 
 SEED_SIZE: Final = 32
 MAX_EXPIRY: Final = 2**32 - 1  # in 2156

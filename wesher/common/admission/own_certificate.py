@@ -5,8 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Container, Iterator, Sequence
 
-from privhelper.addressing import Network
-from privhelper.owner import is_certified, is_signed
+from privhelper.bounds import Network
 from wesher.common.admission.statements import (
     MAX_WRONG_SIGNATURES,
     Certificate,
@@ -16,6 +15,7 @@ from wesher.common.admission.statements import (
     read_statement,
 )
 from wesher.common.wire.extensions import SignedStatement
+from wesher.warden.owner import is_certified, is_signed
 
 
 def has_token_certificate(saved: Sequence[SignedStatement], net: Network) -> bool:

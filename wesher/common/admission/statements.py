@@ -1,6 +1,6 @@
 """The statements that the mesh's owners sign, and the set of them that every member keeps.
 
-privhelper/owner.py has their bytes. A certificate admits one node, a token admits every node whose name has its
+wesher/warden/owner.py has their bytes. A certificate admits one node, a token admits every node whose name has its
 prefix at an address in its range, and a revocation excludes a node's key or a token's for good.
 
 A statement is valid by its signature, no matter who delivers it, and it stays in the set until its key is revoked. No
@@ -20,8 +20,13 @@ from hashlib import blake2b
 from ipaddress import ip_address, ip_network
 from typing import Final
 
-from privhelper.addressing import MAX_NAME, Address, Network
-from privhelper.owner import (
+from privhelper.bounds import Address, Network
+from wesher.common.caches import cache_per_node
+from wesher.common.metadata.node import EXPIRY_SIZE, decode_or_none
+from wesher.common.wire.extensions import Chain, SignedStatement
+from wesher.common.wire.limits import DIGEST_SIZE
+from wesher.warden.addressing import MAX_NAME
+from wesher.warden.owner import (
     CERTIFICATE,
     EXPIRING_TOKEN,
     PROOF,
@@ -32,11 +37,7 @@ from privhelper.owner import (
     read_token_scope,
     token_statement,
 )
-from privhelper.protocol import Peer
-from wesher.common.caches import cache_per_node
-from wesher.common.metadata.node import EXPIRY_SIZE, decode_or_none
-from wesher.common.wire.extensions import Chain, SignedStatement
-from wesher.common.wire.limits import DIGEST_SIZE
+from wesher.warden.protocol import Peer
 
 MAX_WRONG_SIGNATURES: Final = 100
 """After this many statements that no owner has signed, the rest of a batch is ignored, because each check costs 0.1 ms.

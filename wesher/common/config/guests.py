@@ -11,8 +11,8 @@ from functools import cache
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
-from privhelper.options import AccessRule
+from privhelper.bounds import Network
+from wesher.warden.options import AccessRule
 
 MAX_GUESTS: Final = 1000
 """A guest with two hubs counts twice. With the longest names, the setting then takes 49 kB. Linux passes at most 128 kB

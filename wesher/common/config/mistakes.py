@@ -11,9 +11,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
-from privhelper.rules import HostsVerdict, judge_host_name
 from wesher.common.config.options import NOBODY
 from wesher.common.config.start_options import StartOptions
+from wesher.warden.rules import HostsVerdict, judge_host_name
 
 NAME_PATTERN: Final = re.compile(r"[\w.*-]+", re.ASCII)
 _BROADCAST: Final = IPv4Address("255.255.255.255")

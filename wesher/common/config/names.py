@@ -7,10 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-from privhelper.addressing import MAX_NAME, Address, is_foreign_unicast
-from privhelper.options import Alias
-from privhelper.rules import HostsVerdict, judge_host_name
+from privhelper.bounds import Address, is_foreign_unicast
 from wesher.common.config.guests import DOMAIN
+from wesher.warden.addressing import MAX_NAME
+from wesher.warden.options import Alias
+from wesher.warden.rules import HostsVerdict, judge_host_name
 
 MAX_ALIASES: Final = 900
 """With the longest names, the setting then takes 116 kB. Linux passes at most 128 kB in one variable."""

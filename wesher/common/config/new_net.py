@@ -7,7 +7,7 @@ from collections.abc import Collection
 from ipaddress import IPv4Network
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 
 _NETS: Final = [IPv4Network(f"10.{number}.0.0/16") for number in range(65, 88)]
 """Clouds, k3s, Podman and Kubernetes start with ranges below or above these."""

@@ -18,8 +18,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_net
 from itertools import chain, combinations
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
-from privhelper.options import AcceptedSubnet, AccessRule, Alias
+from privhelper.bounds import NOT_HOSTS, Address, Network, is_foreign_unicast
 from wesher.common.config.guests import parse_guests
 from wesher.common.config.names import describe_target, parse_aliases, parse_split_dns
 from wesher.common.config.ports import ALL_TRAFFIC, Ports
@@ -27,6 +26,8 @@ from wesher.common.config.timing import PROFILES
 from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.limits import CLUSTER_KEY_SIZE, MAX_ACCEPTED_ROUTES, MAX_GATEWAYS, MAX_OWNERS, MAX_UNSIGNED
+from wesher.warden.addressing import MAX_NAME
+from wesher.warden.options import AcceptedSubnet, AccessRule, Alias
 
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 """The Go wesher's levels, minus those that make no difference here."""

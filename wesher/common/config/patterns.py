@@ -14,7 +14,7 @@ _T = TypeVar("_T")
 class PatternIndex(Generic[_T]):
     """Items that each apply to some patterns. A pattern is a name, or the start of one followed by `*`.
 
-    This agrees with `privhelper.rules.matches_name`, so case is ignored, and a pattern can be looked up too: it finds
+    This agrees with `warden.rules.matches_name`, so case is ignored, and a pattern can be looked up too: it finds
     the items that apply to all of its names.
     """
 

@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
-from privhelper.addressing import Network
-from privhelper.options import AcceptedSubnet, AccessRule, Alias
+from privhelper.bounds import Network
 from wesher.common.config.changes import Change, list_changes
 from wesher.common.config.destinations import Destination, list_destinations
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import NOBODY, OPTIONS_BY_NAME, Route, locate_state_file
+from wesher.warden.options import AcceptedSubnet, AccessRule, Alias
 
 
 @dataclass(frozen=True, slots=True, eq=False)

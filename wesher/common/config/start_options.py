@@ -6,9 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from privhelper.addressing import Address, Network, is_edge
-from privhelper.options import AcceptedSubnet, AccessRule, Alias, Pinned, intersect
-from privhelper.rules import matches_name
+from privhelper.bounds import Address, Network
 from wesher.common.config.guests import DOMAIN, GuestAddress
 from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import (
@@ -23,6 +21,9 @@ from wesher.common.config.options import (
     Route,
     check_subnets,
 )
+from wesher.warden.addressing import is_edge
+from wesher.warden.options import AcceptedSubnet, AccessRule, Alias, Pinned, intersect
+from wesher.warden.rules import matches_name
 
 HELPER_ONLY_OPTIONS: Final = (
     "address",

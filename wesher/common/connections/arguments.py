@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.config.ports import PortRange
 from wesher.common.connections.wording import get_protocol_number
 from wesher.common.parsing.fields import read_address

@@ -12,7 +12,7 @@ import secrets
 import socket
 from contextlib import suppress
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.dns import files
 from wesher.common.dns.messages import encode_query, parse_query
 from wesher.common.dns.transport import ask_in_turn

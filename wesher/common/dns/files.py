@@ -8,7 +8,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.config.options import DNS_PORT
 from wesher.common.host.files import read_text
 

@@ -18,7 +18,7 @@ from dns.name import Name, from_text
 from dns.rdata import GenericRdata
 from dns.wire import Parser
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 
 ADDRESS_TYPES: Final = {4: rdatatype.A, 6: rdatatype.AAAA}  # by IP version
 

@@ -17,7 +17,7 @@ from functools import cache, lru_cache
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.ranges import Ranges
 
 EVERY_PORT: Final = ((1, 65535),)

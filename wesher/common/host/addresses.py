@@ -25,7 +25,7 @@ from io import FileIO
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.netlink import Netlink, attributes, connect, unpack_int
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.names import PLACEHOLDER_PREFIX

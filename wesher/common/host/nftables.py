@@ -23,7 +23,7 @@ from ipaddress import IPv4Network
 from typing import Final, NamedTuple
 
 from privhelper.access import DELETE_ELEMENTS, DELETE_TABLE, commit, encode_table, encode_text
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, each_attribute, nested
 from wesher.common.host.files import read_text
 from wesher.common.host.netfilter import NETLINK_NETFILTER

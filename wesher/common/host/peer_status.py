@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 
 AllowedIps = frozenset[tuple[Address, int]]
 """Networks, each as its first address and prefix length."""

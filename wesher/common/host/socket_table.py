@@ -6,7 +6,7 @@ import struct
 from ipaddress import IPv6Address, ip_address
 from typing import Final, Literal, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.host.files import read_text
 
 FIRST_EPHEMERAL_PORT: Final = 32768

@@ -9,7 +9,7 @@ from socket import AF_INET, AF_INET6, inet_pton
 from typing import Final
 
 from privhelper import wireguard
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.netlink import attributes, each_attribute, unpack_int
 from wesher.common.host.peer_status import PeerStatus
 

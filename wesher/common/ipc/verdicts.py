@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.wording.faults import Fault
 
 GATEWAY_DIR: Final = "/run/wesher.gateway"  # with a dot, since the agent of wesher@gateway owns /run/wesher-gateway

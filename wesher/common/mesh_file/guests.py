@@ -29,13 +29,13 @@ from contextlib import AbstractContextManager
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import Network
-from privhelper.rules import HostsVerdict, judge_host_name
+from privhelper.bounds import Network
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config import expiry
 from wesher.common.config.guests import GUEST_NAME, MAX_GUESTS
 from wesher.common.config.options import Contact, parse_shared_contact, parse_subnet
 from wesher.common.mesh_file.syntax import NEWER_WESHER
+from wesher.warden.rules import HostsVerdict, judge_host_name
 
 SERVING_KEYS: Final = ("guest-net", "guest-endpoint", "guest-key")
 FIRST_TUNNEL_KEYS: Final = ("guest-of", "public-key", "address")

@@ -28,8 +28,7 @@ from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import MAX_NAME, Address, Network, is_edge
-from privhelper.rules import HostsVerdict, judge_host_name, matches_name
+from privhelper.bounds import Address, Network
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.config.options import (
@@ -51,6 +50,8 @@ from wesher.common.mesh_file.guests import (
 )
 from wesher.common.wording.advice import Setup
 from wesher.common.wording.text import replace_unprintable, shorten
+from wesher.warden.addressing import MAX_NAME, is_edge
+from wesher.warden.rules import HostsVerdict, judge_host_name, matches_name
 
 LOCAL: Final = "local"
 """The destination that stands for the computer on which wesher-owner runs."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from privhelper.options import Alias
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.names import check_aliases_agree, get_first_label
 from wesher.common.mesh_file.guests import Locate
 from wesher.common.mesh_file.inventory import Inventory
+from wesher.warden.options import Alias
 
 
 def collect_aliases(

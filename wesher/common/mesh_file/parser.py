@@ -20,8 +20,7 @@ from ipaddress import IPv4Address
 from itertools import chain, product
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import Network
-from privhelper.options import Alias
+from privhelper.bounds import Network
 from wesher.common.config.changes import (
     SETTABLE,
     add_items,
@@ -59,6 +58,7 @@ from wesher.common.policy.grants import Grant, Target, contains
 from wesher.common.policy.policy import Policy
 from wesher.common.ranges import Ranges, merge_ranges
 from wesher.common.wire.endpoint import is_private
+from wesher.warden.options import Alias
 
 ALLOW: Final = SETTABLE["allow"].env_var
 GUESTS: Final = SETTABLE["guests"].env_var

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache, lru_cache
 from typing import Final
 
-from privhelper.options import AccessRule
 from wesher.common.config.options import (
     MAX_ACCESS_CHARS,
     NO_RULES,
@@ -16,6 +15,7 @@ from wesher.common.config.options import (
 )
 from wesher.common.mesh_file.inventory import Inventory, require_list
 from wesher.common.policy.grants import Grant
+from wesher.warden.options import AccessRule
 
 _MAX_WRITTEN_OUT_CHARS: Final = 32 << 20
 """For the whole file. That is a group of 1,000 long names in the rules of 1,000 sections, no two of which are alike."""

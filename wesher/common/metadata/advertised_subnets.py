@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 
 MAX_ADVERTISED_SUBNETS: Final = 8
 

@@ -14,7 +14,7 @@ that use the other. This module reads both, and writes whichever the caller choo
                         | number u8 | that many fingerprints of cluster keys, 4 bytes each
                         | fields: kind u8 | length u8 | that many bytes
 
-    kind 2              the start of a `Proof` (privhelper/owner.py): the gossip key alone while the node isn't
+    kind 2              the start of a `Proof` (wesher/warden/owner.py): the gossip key alone while the node isn't
                         approved, 32 bytes; with an owner's signature, 96; with a token's, 194, or 198 if that expires.
                         Only nodes with an owner have this field. They keep their public keys across restarts
     kind 3              the node's local address, 4 or 16 bytes: its address in its own network, if it advertises
@@ -50,13 +50,14 @@ from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 from ipaddress import IPv4Address, IPv6Address, ip_network
 
-from privhelper.addressing import MAX_ATTEMPT, Network
-from privhelper.owner import PROOF, Proof, list_revocable_keys
+from privhelper.bounds import Network
 from wesher.common.caches import cache_per_node
 from wesher.common.metadata import gob
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet, decode_subnets, encode_subnets
 from wesher.common.metadata.gob import GobError, GobValue
 from wesher.common.wire.limits import MAX_SENT_META_BYTES, SIGNATURE_SIZE
+from wesher.warden.addressing import MAX_ATTEMPT
+from wesher.warden.owner import PROOF, Proof, list_revocable_keys
 
 PINNED_ATTEMPT = 255  # the address was set by --address
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.config.guests import DOMAIN, GUEST_MTU_BYTES
 from wesher.common.output.messages import CommandError
 

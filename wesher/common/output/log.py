@@ -5,7 +5,7 @@
 
 A traceback follows its record on separate lines, or goes into the JSON field "exception". Everything but printable
 ASCII is escaped, because the log may go straight to a terminal. Lines for systemd's journal have no time, and begin
-with their priority instead (sd-daemon(3)). The helper writes the same formats without this library (privhelper/log.py).
+with their priority instead (sd-daemon(3)). The helper writes the same formats without this library (warden/log.py).
 """
 
 import json

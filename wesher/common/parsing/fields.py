@@ -6,7 +6,7 @@ from collections.abc import Callable
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Annotated, Final, Literal
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.limits import MAX_NAME_BYTES
 from wesher.common.wording.faults import Diagnosis, Explanation, read_fault, read_reason

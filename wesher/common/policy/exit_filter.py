@@ -10,7 +10,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address
 from typing import Annotated, Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.config.options import parse_access_rules, parse_port
 from wesher.common.config.ports import ALL_TRAFFIC, Ports
 from wesher.common.parsing.fields import make_pattern_validator

@@ -8,10 +8,10 @@ from functools import lru_cache
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address, Network
-from privhelper.options import AccessRule
+from privhelper.bounds import Address, Network
 from wesher.common.config.options import describe_value, parse_access_rule
 from wesher.common.config.ports import ALL_TRAFFIC, Ports
+from wesher.warden.options import AccessRule
 
 
 @dataclass(frozen=True, slots=True)

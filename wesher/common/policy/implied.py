@@ -11,11 +11,11 @@ import re
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
 
-from privhelper.addressing import Network
-from privhelper.options import AccessRule
+from privhelper.bounds import Network
 from wesher.common.policy.grants import FromNode, Grant, Target
 from wesher.common.policy.policy import Policy
 from wesher.common.wording.text import abbreviate_list, shorten
+from wesher.warden.options import AccessRule
 
 
 def implies_subnets(version: str) -> bool:

@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from privhelper.addressing import Network
-from privhelper.options import intersect
+from privhelper.bounds import Network
 from wesher.common.config.changes import SETTABLE
 from wesher.common.config.settings import Settings
 from wesher.common.policy.grants import contains
 from wesher.common.policy.policy import Policy
+from wesher.warden.options import intersect
 
 ACCESS_SETTINGS: Final = ("allow", "guests", "routes", "accept-routes", "forward-from")
 

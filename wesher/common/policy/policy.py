@@ -12,9 +12,7 @@ from dataclasses import dataclass, replace
 from functools import cache, cached_property, lru_cache
 from itertools import chain
 
-from privhelper.addressing import Address, Network
-from privhelper.options import AcceptedSubnet, AccessRule
-from privhelper.rules import matches_name
+from privhelper.bounds import Address, Network
 from wesher.common.caches import cache_per_node
 from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
 from wesher.common.config.options import NOBODY, describe_value, parse_access_rules
@@ -23,6 +21,8 @@ from wesher.common.config.ports import ALL_PORTS, ALL_TRAFFIC, NO_PORTS, Ports
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Grant, Source, Target
+from wesher.warden.options import AcceptedSubnet, AccessRule
+from wesher.warden.rules import matches_name
 
 
 class _Access:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.expiry import check_expiry
 from wesher.common.config.options import parse_overlay_net

@@ -10,12 +10,12 @@ from typing import Final
 
 from dns import rcode, rdataclass, rdatatype
 
-from privhelper.addressing import Address, Network
-from privhelper.options import Alias
-from privhelper.rules import covers
+from privhelper.bounds import Address, Network
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.names import SplitDomain, find_split_domain, get_first_label, is_in_domain
 from wesher.common.dns.messages import ADDRESS_TYPES, Query, encode_pointer, encode_response
+from wesher.warden.options import Alias
+from wesher.warden.rules import covers
 
 _MAX_ADDRESSES: Final = 8  # with the longest name, as many fit into the 512 bytes that every client accepts
 _BULK_TYPES: Final = range(251, 256)  # IXFR, AXFR, MAILB, MAILA and ANY

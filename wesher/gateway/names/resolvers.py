@@ -17,14 +17,14 @@ import socket
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from privhelper.addressing import Address, Network
-from privhelper.rules import covers
+from privhelper.bounds import Address, Network
 from wesher.common.config.names import find_split_domain
 from wesher.common.dns import files
 from wesher.common.dns.messages import Query, Response
 from wesher.common.dns.transport import ask_in_turn
 from wesher.gateway.names import sources
 from wesher.gateway.names.answers import Directory, encode_addresses, encode_failure, is_host_only
+from wesher.warden.rules import covers
 
 _RESOLVED_STUBS: Final = ("127.0.0.53", "127.0.0.54")
 

@@ -17,7 +17,7 @@ from functools import lru_cache, partial
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.netlink import FAMILY
 from wesher.common.dns.messages import parse_query
 from wesher.common.dns.transport import MAX_MESSAGE_BYTES, receive, send

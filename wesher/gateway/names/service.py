@@ -19,7 +19,7 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from privhelper.netlink import FAMILY
 from wesher.common.host.programs import run_program, start_detached
 from wesher.common.ipc.verdicts import GATEWAY_DIR

@@ -6,14 +6,14 @@ import re
 import socket
 from contextlib import closing, suppress
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.netlink import Netlink, connect
-from privhelper.rtnetlink import read_addresses
 from wesher.common.config.names import get_first_label
 from wesher.common.dns.files import parse_hosts
 from wesher.common.host.files import read_text
 from wesher.common.service.running_helper import ConfiguredSettings, list_hosts_files
 from wesher.gateway.names.answers import Directory, add_short_names
+from wesher.warden.dumps import read_addresses
 
 
 def read_directory(interface: str) -> Directory:

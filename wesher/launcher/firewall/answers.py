@@ -2,7 +2,7 @@
 
 A host that calls from outside the tunnels may have an address in such a subnet, as the neighbours in the office do. Its
 answers must go back the way it came, and nothing else may. These chains mark each packet accordingly, and the routing
-rules (privhelper/subnet_rules.py) follow the marks.
+rules (wesher/warden/subnet_rules.py) follow the marks.
 
 The kernel's connection tracking would apply to all of the host's traffic, and drop visitors once its table is full. So
 the flows of accepted subnets are tracked in sets of our own, which drop nothing. A flow is noted as its packet arrives,
@@ -33,15 +33,15 @@ from socket import IPPROTO_ICMPV6, IPPROTO_TCP, IPPROTO_UDP
 from typing import Final, NamedTuple
 
 from privhelper.access import commit
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from privhelper.netlink import Change
-from privhelper.options import Pinned
-from privhelper.subnet_rules import ANSWER_MARK, DHCP_PORTS, JUDGED_MARK
 from wesher.common.config.options import DNS_PORT, OPTIONS_BY_NAME
 from wesher.common.host import nftables as nft
 from wesher.common.host.nftables import Chain, Comparison, Hook, KeyPart, RouteKey
 from wesher.common.host.socket_table import FIRST_EPHEMERAL_PORT
 from wesher.launcher.firewall.names import name_lasting_table
+from wesher.warden.options import Pinned
+from wesher.warden.subnet_rules import ANSWER_MARK, DHCP_PORTS, JUDGED_MARK
 
 _SOURCE_PRIORITY: Final = -400  # before connection tracking, which must see the right address
 _MARK_PRIORITY: Final = -99  # and the next two: after the destination has been translated

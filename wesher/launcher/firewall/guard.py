@@ -37,11 +37,8 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import MAX_ATTEMPT, Network
+from privhelper.bounds import Network
 from privhelper.netlink import Netlink, connect
-from privhelper.options import Pinned
-from privhelper.rtnetlink import read_addresses, read_links
-from privhelper.rules import own_address
 from wesher.common.config.guests import GuestAddress, select_guest_nets
 from wesher.common.host import nftables as nft
 from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State
@@ -53,6 +50,10 @@ from wesher.launcher.wireguard.trusted_links import (
     TRUSTED_PREFIXES,
     is_lookalike,
 )
+from wesher.warden.addressing import MAX_ATTEMPT
+from wesher.warden.dumps import read_addresses, read_links
+from wesher.warden.options import Pinned
+from wesher.warden.rules import own_address
 
 _BRIDGE_PRIORITY: Final = -300  # before br_netfilter shows a bridged packet to the other chains
 _SOURCE_PRIORITY: Final = -450  # before a packet can leave a fragment behind, or change a tracked connection

@@ -29,7 +29,6 @@ from typing import Final
 from privhelper.access import commit
 from privhelper.netlink import Change, Netlink, connect
 from privhelper.sandbox import NET_ADMIN
-from privhelper.service_manager import ServiceManager
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
 from wesher.common.host.nftables import TableFlag
@@ -51,6 +50,7 @@ from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.sockets import store_socket
 from wesher.launcher.spawn import LaunchError, block_signals, open_dev_null, spawn
 from wesher.launcher.wireguard.access_names import name_table
+from wesher.warden.service_manager import ServiceManager
 
 STORED_FD_NAME: Final = "access"  # the same socket owns the table of the access rules
 

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable
 from hashlib import sha256
 
-from privhelper.addressing import Address
-from privhelper.options import Pinned
+from privhelper.bounds import Address
+from wesher.warden.options import Pinned
 
 
 def name_table(interface: str) -> str:

@@ -39,9 +39,8 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from privhelper.access import commit
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from privhelper.netlink import Change, Netlink, connect
-from privhelper.options import Pinned
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import DISCARD_PORT
 from wesher.common.config.patterns import NameIndex
@@ -57,6 +56,7 @@ from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import untracked_flows
 from wesher.launcher.wireguard.access_names import name_guest_set, name_set, name_table
 from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, TRUSTED_PREFIXES, is_lookalike
+from wesher.warden.options import Pinned
 
 _PRIORITY: Final = -160  # after connection tracking, and before a container's published port is translated
 _LATE_PRIORITY: Final = 300  # after a container's answer has been given the published port again

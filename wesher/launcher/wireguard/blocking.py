@@ -1,4 +1,4 @@
-"""Block the addresses that an earlier helper recorded in INTERFACE.blocked (privhelper/record.py). Their names are in
+"""Block the addresses that an earlier helper recorded in INTERFACE.blocked (warden/record.py). Their names are in
 INTERFACE.names.
 
 Routes don't survive a reboot. Every helper therefore restores them when it starts, and wesher-block.service does so
@@ -14,11 +14,8 @@ from contextlib import closing, suppress
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from privhelper.netlink import Netlink
-from privhelper.options import Pinned
-from privhelper.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record
-from privhelper.routes import Routes
 from wesher.common.host.files import sync_directory
 from wesher.common.host.syscalls import preallocate
 from wesher.common.host.users import Credentials, act_as
@@ -27,6 +24,9 @@ from wesher.launcher.directories import hand_over_keys
 from wesher.launcher.firewall.answers import load_at_boot
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
+from wesher.warden.options import Pinned
+from wesher.warden.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record
+from wesher.warden.routes import Routes
 
 _SUFFIX: Final = ".blocked"
 _NAMES_SUFFIX: Final = ".names"

@@ -2,7 +2,7 @@
 
 BusyBox's udhcpc, and dhclient with an infinite lease, add an address just as an administrator would. The helper would
 take the lease's network for a configured one, and unblock the nodes' addresses in it. Only the host's configuration
-tells the two apart. Other programs that manage a network mark their leases in the kernel (privhelper/host_networks.py).
+tells the two apart. Other programs that manage a network mark their leases in the kernel (warden/host_networks.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Root's view of the names that the helper holds (privhelper/names.py), and its ways to restore or release them.
+"""Root's view of the names that the helper holds (wesher/warden/names.py), and its ways to restore or release them.
 
 Nothing here asks the agent, and it works whether the helper runs or not: a running helper looks for erased lines in its
 record before it next writes the hosts file.
@@ -13,19 +13,20 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from privhelper import rtnetlink
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from privhelper.hosts import MAX_FILE, HostsFile, make_banner
-from privhelper.names import Names
 from privhelper.netlink import Netlink, attributes
-from privhelper.options import Pinned
-from privhelper.record import MAX_LINES, NAMES_LINE_BYTES, Record
-from privhelper.rules import LOOPBACK, covers
 from wesher.common.dns.files import parse_hosts
 from wesher.common.host.files import open_regular_file, read_text
 from wesher.common.service.running_helper import ConfiguredSettings
 from wesher.launcher.wireguard.blocking import locate_names_record
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.launcher.wireguard.unblocking import read_blocked
+from wesher.warden import dumps
+from wesher.warden.names import Names
+from wesher.warden.options import Pinned
+from wesher.warden.record import MAX_LINES, NAMES_LINE_BYTES, Record
+from wesher.warden.rules import LOOPBACK, covers
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +96,7 @@ def _find_first_blocked(addresses: list[Address], blocked: Collection[Address | 
 
 def _list_own_addresses(routing: Netlink, interface: str) -> list[Address]:
     link = find_link(routing, interface)
-    addresses = rtnetlink.read_addresses(routing)
+    addresses = dumps.read_addresses(routing)
     if link is None:
         return []
     return [address.local for address in addresses if address.index == link.index]
@@ -106,7 +107,7 @@ def _find_next_links(routing: Netlink, address: Address) -> list[int]:
     route = routing.ask(rtnetlink.GET_ROUTE, rtnetlink.encode_route(address))
     if route is None:
         return []
-    links, _ = rtnetlink.next_hops(attributes(route, rtnetlink.ROUTE.size))
+    links, _ = dumps.next_hops(attributes(route, rtnetlink.ROUTE.size))
     return links
 
 

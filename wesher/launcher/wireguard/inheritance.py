@@ -8,15 +8,15 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from ipaddress import ip_network
 
-from privhelper.addressing import Address, Network
-from privhelper.host_networks import find_own_routes, read_networks
+from privhelper.bounds import Address, Network
 from privhelper.netlink import Netlink
-from privhelper.options import Pinned
-from privhelper.routes import Routes
 from privhelper.wireguard import Device, KernelDevice, UserspaceDevice
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import parse_peers
 from wesher.launcher.wireguard.link import WireGuardLink
+from wesher.warden.host_networks import find_own_routes, read_networks
+from wesher.warden.options import Pinned
+from wesher.warden.routes import Routes
 
 
 @dataclass(frozen=True, slots=True)

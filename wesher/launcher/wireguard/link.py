@@ -17,11 +17,8 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.addressing import Address, derive
-from privhelper.host_networks import ALIAS, HostNetworks
+from privhelper.bounds import Address
 from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect, u32, unpack_int
-from privhelper.options import Pinned
-from privhelper.routes import RULE_PRIORITY, is_own_rule
 from privhelper.rtnetlink import (
     DELETE_LINK,
     GET_ROUTE,
@@ -33,14 +30,17 @@ from privhelper.rtnetlink import (
     RTA_PRIORITY,
     RTA_TABLE,
     RTA_UID,
-    HostLink,
-    read_links,
 )
 from privhelper.wireguard import LISTEN_PORT, PEERS, PRIVATE_KEY, PUBLIC_KEY, UserspaceDevice, read_device
 from wesher.common.dns.files import RESOLV_CONF, read_nameservers
 from wesher.common.host.processes import list_processes
 from wesher.common.host.wireguard import Backend
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
+from wesher.warden.dumps import HostLink, read_links
+from wesher.warden.host_networks import ALIAS, HostNetworks
+from wesher.warden.options import Pinned
+from wesher.warden.routes import RULE_PRIORITY, is_own_rule
 
 WIREGUARD: Final = "wireguard"
 TUN: Final = "tun"
@@ -266,7 +266,7 @@ def find_route_interface(address: Address, *, uid: int | None = None) -> str:
 def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> list[int]:
     """Return the priorities of other programs' rules that divert packets for `overlay_addrs` from `interface`.
 
-    The helper's own rule (privhelper/routes.py) comes before those of most other VPNs, but not of all. The addresses
+    The helper's own rule (wesher/warden/routes.py) comes before those of most other VPNs, but not of all. The addresses
     must have the same IP version. Raises OSError.
     """
     if not overlay_addrs:

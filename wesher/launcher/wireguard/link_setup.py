@@ -18,13 +18,13 @@ from typing import Final
 from nacl.public import PrivateKey
 from pyroute2 import IPRoute, NetlinkError, WireGuard
 
-from privhelper.host_networks import ALIAS
-from privhelper.options import Pinned
 from privhelper.rtnetlink import MAIN_TABLE
 from privhelper.wireguard import UserspaceDevice
 from wesher.common.host.wireguard import Backend
 from wesher.common.wording.faults import Fault
 from wesher.launcher.wireguard.link import WIREGUARD, WireGuardLink, read_userspace_device
+from wesher.warden.host_networks import ALIAS
+from wesher.warden.options import Pinned
 
 NO_LINK_LOCAL_ADDRESS: Final = {"attrs": [("AF_INET6", {"attrs": [("IFLA_INET6_ADDR_GEN_MODE", 1)]})]}
 

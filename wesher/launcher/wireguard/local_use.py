@@ -1,6 +1,6 @@
 """Let this host use parts of an accepted subnet on its local network for a while, as for a hotspot's login page.
 
-The routing rules of every accepted subnet look at LOCAL_USE_TABLE (privhelper/subnet_rules.py), whether or not wesher
+The routing rules of every accepted subnet look at LOCAL_USE_TABLE (warden/subnet_rules.py), whether or not wesher
 is running. This copies the host's own route for each part into that table. A socket that is tied to the mesh's
 interface or address ignores those routes, so the queries for a split domain stay in the tunnel.
 
@@ -24,13 +24,9 @@ from typing import Final, NamedTuple
 
 from privhelper import rtnetlink as rt
 from privhelper.access import commit
-from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, GROUPS, SUBNET_TABLE
+from privhelper.bounds import Address, Network
 from privhelper.netlink import CREATE, FAMILY, MAX_DATAGRAM, Netlink, attribute, attributes, connect, u32, unpack_int
-from privhelper.options import intersect
-from privhelper.routes import ALREADY_GONE
 from privhelper.sandbox import NET_ADMIN, drop_privileges
-from privhelper.subnet_rules import ANSWER_MARK, LOCAL_USE_TABLE
 from wesher.common.host import nftables as nft
 from wesher.common.host.clock import monotonic, uptime
 from wesher.common.host.netfilter import NETLINK_NETFILTER
@@ -38,6 +34,11 @@ from wesher.common.host.signals import INTERRUPTING_SIGNALS
 from wesher.common.output.messages import CommandError
 from wesher.launcher.firewall.answers import PERMIT_PRIORITY
 from wesher.launcher.wireguard.link import open_rtnetlink
+from wesher.warden import dumps
+from wesher.warden.host_networks import ALIAS, GROUPS, SUBNET_TABLE
+from wesher.warden.options import intersect
+from wesher.warden.routes import ALREADY_GONE
+from wesher.warden.subnet_rules import ANSWER_MARK, LOCAL_USE_TABLE
 
 _GET_NEIGHBOUR: Final = 30
 _NEIGHBOUR: Final = struct.Struct("=BxxxiHBB")  # struct ndmsg: family, link, state, flags, type
@@ -163,9 +164,9 @@ def _check_route(routing: Netlink, route: _Route) -> None:
         for common in intersect([subnet], [route.to]):
             address = common[common.num_addresses // 2]
             body = routing.ask(rt.GET_ROUTE, rt.encode_route(address))
-            if body is not None and rt.route_type(body) in rt.OF_THIS_HOST:
+            if body is not None and dumps.route_type(body) in rt.OF_THIS_HOST:
                 continue
-            if body is None or route.link not in rt.next_hops(attributes(body, rt.ROUTE.size))[0]:
+            if body is None or route.link not in dumps.next_hops(attributes(body, rt.ROUTE.size))[0]:
                 raise CommandError(f"another routing rule decides where {address} goes; see: ip rule")
 
 
@@ -216,7 +217,7 @@ def _undo(routing: Netlink, netfilter: Netlink, table: str, routes: Sequence[_Ro
 
 def _survey(routing: Netlink, parts: Sequence[Network]) -> _Place:
     """Find the route that each part would take without the mesh, and what identifies the networks of those routes."""
-    tunnels = {link.index for link in rt.read_links(routing) if link.alias == ALIAS}
+    tunnels = {link.index for link in dumps.read_links(routing) if link.alias == ALIAS}
     host_routes = [route for route in _read_routes(routing, rt.MAIN_TABLE) if route.link not in tunnels]
 
     routes = []
@@ -229,7 +230,7 @@ def _survey(routing: Netlink, parts: Sequence[Network]) -> _Place:
     for link in links:
         body = routing.ask(rt.GET_LINK, rt.LINK.pack(0, 0, link, 0, 0)) or b""
         carrier_changes.append(attributes(body, rt.LINK.size).get(_IFLA_CARRIER_CHANGES))
-    networks = frozenset(address.network for address in rt.read_addresses(routing) if address.index in links)
+    networks = frozenset(address.network for address in dumps.read_addresses(routing) if address.index in links)
 
     # Two networks may have the same numbers, and a cable can be moved behind a switch.
     watched = {route.gateway for route in host_routes if route.link in links}
@@ -250,7 +251,7 @@ def _read_table(routing: Netlink, table: int) -> list[bytes]:
         is_in_table = body[0] in FAMILY.values() and attributes(body, rt.ROUTE.size)[rt.RTA_TABLE] == u32(table)
         return body if is_in_table else None
 
-    return rt.read_routes(routing, select_route)
+    return dumps.read_routes(routing, select_route)
 
 
 def _read_routes(routing: Netlink, table: int) -> list[_Route]:
@@ -258,7 +259,7 @@ def _read_routes(routing: Netlink, table: int) -> list[_Route]:
     for body in _read_table(routing, table):
         *_, scope, kind, _ = rt.ROUTE.unpack_from(body)
         fields = attributes(body, rt.ROUTE.size)
-        links, gateways = rt.next_hops(fields)
+        links, gateways = dumps.next_hops(fields)
         if kind == rt.UNICAST and links:
             gateway = ip_address(gateways[0]) if gateways else None
             metric = unpack_int(fields.get(rt.RTA_PRIORITY, b""))

@@ -18,11 +18,11 @@ import struct
 from contextlib import suppress
 from typing import Final
 
-from privhelper.addressing import MAX_ATTEMPT
 from privhelper.netlink import CREATE, REPLACE, Netlink, attribute, nested, u32
-from privhelper.options import Pinned
-from privhelper.rules import own_address
 from wesher.launcher.bpf import LOAD_BYTE, LOAD_WORD, Field, encode_if_all, encode_return
+from wesher.warden.addressing import MAX_ATTEMPT
+from wesher.warden.options import Pinned
+from wesher.warden.rules import own_address
 
 # <linux/rtnetlink.h>, <linux/pkt_sched.h> and <linux/pkt_cls.h>
 _TCMSG: Final = struct.Struct("=4xiIII")  # interface, handle, parent, info

@@ -6,10 +6,10 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-from privhelper.host_networks import GROUPS
 from privhelper.netlink import Netlink, connect
 from privhelper.rtnetlink import DELETE_ROUTE, NEW_ROUTE
 from wesher.launcher import bpf
+from wesher.warden.host_networks import GROUPS
 
 RECEIVE_BUFFER_BYTES: Final = 4 << 20
 """A router's notifications come in thousands. If one is lost, the helper has to read all networks again."""

@@ -1,4 +1,4 @@
-"""Tell the administrator where this host's own networks meet its accepted subnets (privhelper/subnet_rules.py)."""
+"""Tell the administrator where this host's own networks meet its accepted subnets (wesher/warden/subnet_rules.py)."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper import rtnetlink
-from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, HostNetworks, find_local_networks, read_networks
+from privhelper.bounds import Address, Network
 from privhelper.netlink import FAMILY, attribute, attributes
-from privhelper.options import intersect
 from privhelper.rtnetlink import MAIN_TABLE, UNICAST, as_network
-from privhelper.rules import covers
 from wesher.common.config.settings import Settings
 from wesher.common.host.addresses import is_of_this_host
 from wesher.common.service.running_helper import find_helper
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.launcher.wireguard.link import find_route_interface, open_rtnetlink
 from wesher.launcher.wireguard.local_use import list_parts_in_use
+from wesher.warden import dumps
+from wesher.warden.host_networks import ALIAS, HostNetworks, find_local_networks, read_networks
+from wesher.warden.options import intersect
+from wesher.warden.rules import covers
 
 _NOBODY: Final = 65534
 
@@ -118,7 +119,7 @@ def find_diverted_own_addresses(interface: str) -> list[Diagnosis]:
             if not is_affected or as_network(address.local) not in in_local_table:  # as in a VRF
                 continue
             route = routing.ask(rtnetlink.GET_ROUTE, rtnetlink.encode_route(address.local))
-            if route is None or rtnetlink.route_type(route) not in rtnetlink.OF_THIS_HOST:
+            if route is None or dumps.route_type(route) not in rtnetlink.OF_THIS_HOST:
                 faults.append(Fault.OWN_ADDRESS_DIVERTED(address=address.local, version=address.local.version))
     return faults
 
@@ -153,10 +154,10 @@ def is_answered_on_own_link(client: Address, local: Address, port: int) -> bool:
 
     with closing(open_rtnetlink()) as routing:
         route = routing.ask(rtnetlink.GET_ROUTE, request)
-        own_links = {address.index for address in rtnetlink.read_addresses(routing) if address.local == local}
+        own_links = {address.index for address in dumps.read_addresses(routing) if address.local == local}
     if route is None:
         return False
-    exits, _ = rtnetlink.next_hops(attributes(route, rtnetlink.ROUTE.size))
+    exits, _ = dumps.next_hops(attributes(route, rtnetlink.ROUTE.size))
     return not own_links.isdisjoint(exits)
 
 

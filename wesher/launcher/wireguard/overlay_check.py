@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_network
 
-from privhelper.addressing import Address, Network
-from privhelper.options import Pinned
-from privhelper.rules import Surroundings, own_address, possible_addresses
+from privhelper.bounds import Address, Network
+from wesher.warden.options import Pinned
+from wesher.warden.rules import Surroundings, own_address, possible_addresses
 
 
 class OverlayConflict(Exception):

@@ -1,4 +1,4 @@
-"""Read the names in the helper's record (privhelper/names.py). In a mesh with an owner, the helper has verified each of
+"""Read the names in the helper's record (warden/names.py). In a mesh with an owner, the helper has verified each of
 them, so the agent can keep a name out of the record, but can't put a false one in."""
 
 from __future__ import annotations
@@ -6,10 +6,10 @@ from __future__ import annotations
 from contextlib import suppress
 from ipaddress import ip_address
 
-from privhelper.addressing import Address
-from privhelper.record import NAMES_LINE_BYTES, Record
+from privhelper.bounds import Address
 from wesher.common.host.files import open_regular_file
 from wesher.launcher.wireguard.blocking import locate_names_record
+from wesher.warden.record import NAMES_LINE_BYTES, Record
 
 
 def read_recorded_names(key_dir: str, interface: str) -> dict[Address, str]:

@@ -2,7 +2,7 @@
 
 The previous release supervises the trial, and takes a client for cut off if a UDP socket that is connected to its
 discard port gets another source address than before. If that release reached an attached subnet directly, this happens
-to every client there, although the host still answers them (privhelper/subnet_rules.py). So during the trial,
+to every client there, although the host still answers them (wesher/warden/subnet_rules.py). So during the trial,
 that port of these clients is routed as their answers are.
 """
 
@@ -14,11 +14,11 @@ from contextlib import closing, suppress
 from typing import Final
 
 from privhelper import rtnetlink
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from privhelper.netlink import CREATE, attribute, attributes
-from privhelper.subnet_rules import Rule
 from wesher.common.config.options import DISCARD_PORT
 from wesher.launcher.wireguard.link import open_rtnetlink
+from wesher.warden.subnet_rules import Rule
 
 _DISCARD: Final = (DISCARD_PORT, DISCARD_PORT)
 _NOT_FOREIGN: Final = attribute(rtnetlink.FRA_PROTOCOL, bytes([rtnetlink.PROTOCOL_KERNEL]))  # so the helper stays put

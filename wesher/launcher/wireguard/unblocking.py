@@ -1,6 +1,6 @@
-"""Remove the blocking routes that a helper has left behind (privhelper/routes.py). `sudo wesher leave` does this.
+"""Remove the blocking routes that a helper has left behind (wesher/warden/routes.py). `sudo wesher leave` does this.
 
-Only an administrator may unblock an address (privhelper/mesh.py), so nothing here asks the agent. A running helper
+Only an administrator may unblock an address (wesher/warden/mesh.py), so nothing here asks the agent. A running helper
 gets SIGTERM first. Any names that it leaves in the hosts file go before the routes.
 """
 
@@ -13,12 +13,10 @@ import time
 from contextlib import closing, suppress
 from typing import Final
 
-from privhelper import routes, rtnetlink
-from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, SUBNET_METRIC, SUBNET_TABLE, instance_number, unpack_instance
+from privhelper import rtnetlink
+from privhelper.bounds import Address, Network
 from privhelper.hosts import make_banner
 from privhelper.netlink import Netlink, attribute, attributes, u32, unpack_int
-from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
 from wesher.common.host.syscalls import open_pidfd, signal_pidfd
 from wesher.common.host.users import has_capability
@@ -27,6 +25,9 @@ from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import parse_arguments
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
+from wesher.warden import dumps, routes
+from wesher.warden.host_networks import ALIAS, SUBNET_METRIC, SUBNET_TABLE, instance_number, unpack_instance
+from wesher.warden.options import Pinned
 
 _STOP_TIMEOUT_S: Final = 60.0
 """The agent has ten seconds to leave the mesh, after which the helper may have thousands of peers to remove."""
@@ -122,7 +123,7 @@ def describe_blocked(interface: str) -> list[str]:
 
 def read_blocked(routing: Netlink, interface: str) -> set[Address | Network]:
     """Return what the instance with `interface` has blocked. Raises OSError."""
-    return set(rtnetlink.read_routes(routing, lambda body: _get_blocked_destination(body, interface)))
+    return set(dumps.read_routes(routing, lambda body: _get_blocked_destination(body, interface)))
 
 
 def _read_leftovers(interface: str) -> tuple[list[bytes], list[bytes]]:
@@ -153,7 +154,7 @@ def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
         is_current = subnet in pinned.accepted_subnets and _is_in_subnet_table(body)
         return None if subnet is None or is_current else body
 
-    stale_routes = rtnetlink.read_routes(routing, select_stale) + _read_misplaced_routes(routing, pinned.interface)
+    stale_routes = dumps.read_routes(routing, select_stale) + _read_misplaced_routes(routing, pinned.interface)
     if not all(map(_is_in_subnet_table, stale_routes)):
         routes.Routes(routing, pinned, link).place_subnet_rules(is_followed=False)
     _delete(routing, rtnetlink.DELETE_ROUTE, stale_routes)
@@ -176,7 +177,7 @@ def _get_tunnelled_subnet(body: bytes, link: int) -> Network | None:
 
 def _get_blocked_destination(body: bytes, interface: str) -> Address | Network | None:
     """Return the address or subnet if `body` is a blocking route of the instance with `interface`, or else None."""
-    if rtnetlink.route_type(body) != rtnetlink.UNREACHABLE:
+    if dumps.route_type(body) != rtnetlink.UNREACHABLE:
         return None
     route = attributes(body, rtnetlink.ROUTE.size)
     if unpack_instance(route) != instance_number(interface):
@@ -199,7 +200,7 @@ def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None)
             return None if blocked in kept.accepted_subnets else body
         return None if blocked in kept.overlay_net else body
 
-    return rtnetlink.read_routes(routing, select_stale)
+    return dumps.read_routes(routing, select_stale)
 
 
 def _read_misplaced_routes(routing: Netlink, interface: str) -> list[bytes]:
@@ -215,7 +216,7 @@ def _read_misplaced_routes(routing: Netlink, interface: str) -> list[bytes]:
         is_ours = unpack_instance(attributes(body, rtnetlink.ROUTE.size)) == instance_number(interface)
         return body if is_ours and not _is_in_subnet_table(body) else None
 
-    return rtnetlink.read_routes(routing, select_misplaced)
+    return dumps.read_routes(routing, select_misplaced)
 
 
 def _is_in_subnet_table(body: bytes) -> bool:

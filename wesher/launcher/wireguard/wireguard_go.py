@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from privhelper.sandbox import NET_ADMIN, drop_privileges
-from privhelper.service_manager import ServiceManager
 from wesher.common.config.options import SANDBOX_OFF
 from wesher.common.host.files import umask
 from wesher.common.host.processes import list_processes
@@ -45,6 +44,7 @@ from wesher.launcher.sandbox.profiles import BUNDLED_WIREGUARD_GO_PROFILE, WIREG
 from wesher.launcher.sockets import read_lowest_unprivileged_port
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, spawn
 from wesher.launcher.wireguard.link import UAPI_DIRECTORY, locate_uapi_socket
+from wesher.warden.service_manager import ServiceManager
 
 _TUN: Final = "/dev/net/tun"
 _TUN_SYSFS_ENTRY: Final = "/sys/class/misc/tun"

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import ROUTE_SETTINGS, MeshFile
 from wesher.common.rpc.protocol import Facts

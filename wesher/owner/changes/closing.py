@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.config.changes import list_changes
 from wesher.common.config.guests import select_guest_nets
 from wesher.common.config.options import describe_value

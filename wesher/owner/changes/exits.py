@@ -20,7 +20,7 @@ from functools import cache, cached_property
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.config.options import NO_RULES
 from wesher.common.config.patterns import NameIndex
 from wesher.common.config.ports import ALL_TRAFFIC

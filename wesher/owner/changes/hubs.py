@@ -14,7 +14,6 @@ from functools import cached_property
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
-from privhelper.options import intersect
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import choose_earlier, describe_term, has_expired, is_extended
 from wesher.common.mesh_file.guests import Tunnel
@@ -26,6 +25,7 @@ from wesher.common.wire.endpoint import is_private
 from wesher.owner.fleet.drift import list_setting_drift
 from wesher.owner.fleet.guest_routes import describe_new_subnets
 from wesher.owner.fleet.guests import can_have_guests, find_expiry_problem, find_heir, make_request, to_guest
+from wesher.warden.options import intersect
 
 
 class GuestChange(NamedTuple):

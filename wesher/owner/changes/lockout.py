@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from privhelper.addressing import Address
-from privhelper.rules import covers
+from privhelper.bounds import Address
 from wesher.common.admission.statements import Statements
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import describe_value
@@ -33,6 +32,7 @@ from wesher.owner.fleet.census import pool_statements
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.gateways import read_policy
 from wesher.owner.login_path import LoginPath
+from wesher.warden.rules import covers
 
 
 class Lockout(NamedTuple):

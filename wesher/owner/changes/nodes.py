@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.config.changes import SETTABLE, Change
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.settings import Settings

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from privhelper.options import Alias
 from wesher.common.config.patterns import NameIndex
 from wesher.common.config.ports import PortRange, Ports
 from wesher.common.mesh_file.inventory import matches, suggest
@@ -18,6 +17,7 @@ from wesher.owner.local.project import Project, Selection, expand_word, list_log
 from wesher.owner.survey.requirements import require_all_listed
 from wesher.owner.survey.survey import add_other_members, read_running_facts, survey
 from wesher.owner.views.access import AccessView, list_destinations, show_caveats
+from wesher.warden.options import Alias
 
 
 class _Question(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
-from privhelper.addressing import Address, derive, is_derived
+from privhelper.bounds import Address
 from wesher.common.admission.encoding import parse_node_keys
 from wesher.common.admission.fingerprint import drop_address, matches_fingerprint, read_fingerprint
 from wesher.common.config.changes import BY_VARIABLE
@@ -21,6 +21,7 @@ from wesher.owner.rollout.signing import Signing, check_is_owner, require_net
 from wesher.owner.survey.hosts import excuse_future_nodes, survey_mesh
 from wesher.owner.views.effects import WIDE_OPEN
 from wesher.owner.views.reach import describe_reach
+from wesher.warden.addressing import derive, is_derived
 
 
 def approve(project: Project, name: str, proof: str, address: Address | None, *, yes: bool) -> None:

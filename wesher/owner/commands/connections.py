@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.patterns import NameIndex
 from wesher.common.connections.arguments import Destination, find_address

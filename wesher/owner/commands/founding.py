@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.admission.statements import Statements
 from wesher.common.config.new_net import list_free_nets
 from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry

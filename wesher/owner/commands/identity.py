@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.mesh_file.inventory import Login, check_node_name, suggest
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import (

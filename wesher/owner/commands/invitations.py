@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from ipaddress import ip_network
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.admission.encoding import encode_key
 from wesher.common.admission.grants import Grant
 from wesher.common.admission.statements import Statements

@@ -11,7 +11,7 @@ from functools import cached_property
 from ipaddress import ip_network
 from typing import NamedTuple
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.config.patterns import NameIndex
 from wesher.common.policy.grants import FromGuest, FromNode, Grant, Source, Target
 from wesher.common.policy.policy import Policy

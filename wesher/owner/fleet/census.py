@@ -10,8 +10,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from privhelper.addressing import Network
-from privhelper.owner import is_signed
+from privhelper.bounds import Network
 from wesher.common.admission.encoding import encode_key
 from wesher.common.admission.statements import Statements
 from wesher.common.mesh_file.inventory import Inventory, OwnerEntry
@@ -22,6 +21,7 @@ from wesher.common.rpc.protocol import (
 )
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
+from wesher.warden.owner import is_signed
 
 _LIVENESS_RANKS: Final = {"alive": 0, "suspect": 1, "failed": 2, "absent": 3, "left": 4, "revoked": 5}
 _HOST_NAME: Final = re.compile("[A-Za-z0-9._-]{1,64}")  # nothing that a shell would interpret

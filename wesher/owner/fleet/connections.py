@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.connections.entries import Connection, Excerpt, Gap, SearchRecord, Seen, Visit
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.wording.text import Name

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from ipaddress import ip_network
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.connections.entries import Excerpt, Gap, SearchRecord, Seen, Sighting
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts, Member

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.connections.entries import RuleUses
 from wesher.common.mesh_file.guests import Tunnel
 from wesher.common.mesh_file.inventory import Inventory

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.admission.statements import Statements
 from wesher.common.connections.entries import Excerpt, Gap, SearchRecord, Seen
 from wesher.common.mesh_file.inventory import matches

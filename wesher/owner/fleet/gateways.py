@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.policy.grants import Grant

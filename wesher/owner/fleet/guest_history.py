@@ -12,7 +12,7 @@ from functools import cached_property
 from itertools import islice
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.config.guests import GUEST_NAME, MAX_GUESTS
 from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.inventory import Inventory

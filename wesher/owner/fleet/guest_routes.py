@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.mesh_file.inventory import matches
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.grants import FromGuest, contains

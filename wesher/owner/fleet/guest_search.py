@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.config.guests import MAX_GUESTS
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.rpc.protocol import Facts, Guest, RetireGuests

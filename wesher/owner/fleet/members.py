@@ -15,8 +15,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
 
-from privhelper.addressing import Network
-from privhelper.options import AcceptedSubnet
+from privhelper.bounds import Network
 from wesher.common.config.options import describe_value
 from wesher.common.mesh_file.inventory import Inventory, OwnerEntry, matches
 from wesher.common.mesh_file.parser import MeshFile
@@ -27,6 +26,7 @@ from wesher.common.rpc.rules_reports import AskedMember, ReportedRules
 from wesher.common.wording.text import Name
 from wesher.owner.fleet import census
 from wesher.owner.fleet.gateways import is_old_member
+from wesher.warden.options import AcceptedSubnet
 
 
 class Verdict(StrEnum):

@@ -6,9 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from ipaddress import ip_network
 from typing import NamedTuple
 
-from privhelper.addressing import Address
-from privhelper.options import Alias
-from privhelper.rules import covers
+from privhelper.bounds import Address
 from wesher.common.config.names import SplitDomain, describe_target
 from wesher.common.config.options import DNS_PORT
 from wesher.common.config.patterns import PatternIndex
@@ -19,6 +17,8 @@ from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.grants import FromNode, Target
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import abbreviate_list
+from wesher.warden.options import Alias
+from wesher.warden.rules import covers
 
 
 class NameInUse(NamedTuple):

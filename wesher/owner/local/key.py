@@ -11,8 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from privhelper.addressing import Network
-from privhelper.owner import is_signed, make_namespace
+from privhelper.bounds import Network
 from wesher.common.admission.encoding import find_failure_reason, parse_signature
 from wesher.common.host.files import read_text, sync_directory
 from wesher.common.mesh_file.inventory import OwnerEntry
@@ -21,6 +20,7 @@ from wesher.common.wire.extensions import SignedStatement
 from wesher.owner import terminal
 from wesher.owner.process import Outcome, Unresponsive, exchange, run_on_terminal
 from wesher.owner.signing.record import OwnerRecord, add_to_record, read_record
+from wesher.warden.owner import is_signed, make_namespace
 
 _MAX_PASSPHRASE_TRIES: Final = 3
 _PASSPHRASE_TIMEOUT_S: Final = 600.0

@@ -17,7 +17,7 @@ from nacl.bindings import crypto_scalarmult_base
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.admission.encoding import encode_key
 from wesher.common.host.files import write_file
 from wesher.common.mesh_file.inventory import Inventory

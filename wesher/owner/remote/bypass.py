@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.owner.process import Unresponsive
 from wesher.owner.remote import paths
 from wesher.owner.remote.connection import Connection, Target

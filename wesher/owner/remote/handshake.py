@@ -24,7 +24,7 @@ from nacl.bindings import (
 )
 from nacl.exceptions import CryptoError
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 
 _ATTEMPTS: Final = 4
 _ATTEMPT_INTERVAL_S: Final = 1.0

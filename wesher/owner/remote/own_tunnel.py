@@ -8,7 +8,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.owner.remote import paths
 from wesher.owner.remote.ssh import Host

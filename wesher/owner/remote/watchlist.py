@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.mesh_file.inventory import Login, matches
 from wesher.common.output.messages import CommandError
 from wesher.owner.process import Unresponsive

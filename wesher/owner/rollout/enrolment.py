@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.config.options import describe_value
 from wesher.common.config.settings import Settings
 from wesher.common.host import clock

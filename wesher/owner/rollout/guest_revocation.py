@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.admission.encoding import encode_key
 from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory

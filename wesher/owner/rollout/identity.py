@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.admission.encoding import encode_key
 from wesher.common.admission.statements import Certificate
 from wesher.common.mesh_file.inventory import Inventory

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from privhelper.addressing import Address, is_derived
+from privhelper.bounds import Address
 from wesher.common.admission.token import Invitation, encode_token
 from wesher.common.config.options import describe_value
 from wesher.common.mesh_file.parser import MeshFile
@@ -18,6 +18,7 @@ from wesher.owner.remote.session import check_name, read_running, require_runnin
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer, Refused, TooOld
 from wesher.owner.rollout.signing import require_net
 from wesher.owner.survey.hosts import START_TIMEOUT_S, await_start
+from wesher.warden.addressing import is_derived
 
 
 @dataclass(frozen=True, slots=True)

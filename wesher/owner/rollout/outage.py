@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Running

@@ -11,8 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from privhelper.addressing import Address, Network, derive, is_derived
-from privhelper.owner import certificate_statement, is_signed
+from privhelper.bounds import Address, Network
 from wesher.common.admission.encoding import encode_key, make_unsigned_revocation
 from wesher.common.admission.fingerprint import make_fingerprint
 from wesher.common.admission.statements import Certificate, Statements, Token, read_statement
@@ -27,6 +26,8 @@ from wesher.owner.local.key import OwnerKey
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
 from wesher.owner.signing.ledger import KeyInUse, Ledger, find_free_address
+from wesher.warden.addressing import derive, is_derived
+from wesher.warden.owner import certificate_statement, is_signed
 
 
 class Decision(NamedTuple):

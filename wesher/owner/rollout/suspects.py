@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from privhelper.addressing import derive
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.owner.remote.watchlist import Suspect
 from wesher.owner.signing.record import OwnerRecord
+from wesher.warden.addressing import derive
 
 
 def list_suspects(

@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_edge
-from privhelper.owner import is_signed
+from privhelper.bounds import Address, Network
 from wesher.common.admission.encoding import encode_key
 from wesher.common.admission.grants import covers
 from wesher.common.admission.statements import Statements, Token
@@ -23,6 +22,8 @@ from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner.signing.record import OwnerRecord
 from wesher.owner.signing.token_ranges import choose_range, is_inside
+from wesher.warden.addressing import MAX_ATTEMPT, derive, is_edge
+from wesher.warden.owner import is_signed
 
 _KEY_OR_TOKEN: Final = re.compile(r".{43}=|.*\*")
 

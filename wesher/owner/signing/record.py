@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.host.files import read_text
 from wesher.common.output.messages import CommandError
 from wesher.common.parsing.formats import LaterFormat, StoredFile

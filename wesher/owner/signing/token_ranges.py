@@ -19,10 +19,11 @@ from hashlib import sha256
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Network, is_edge
+from privhelper.bounds import Network
 from wesher.common.admission.statements import Token
 from wesher.common.output.messages import CommandError
 from wesher.common.wording.text import Name
+from wesher.warden.addressing import is_edge
 
 MAX_HOST_BITS: Final = 14
 """Four times as many addresses as a node can have peers, yet too few for one token to use up the helper's limit on

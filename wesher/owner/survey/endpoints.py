@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import Contact, is_dns_name, parse_contact

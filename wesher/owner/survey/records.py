@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.connections.entries import MAX_CLOCK_ERROR_S, Excerpt, Gap, GetRuleUses, RuleUses, SearchRecord
 from wesher.common.host import clock
 from wesher.common.mesh_file.parser import MeshFile

@@ -12,8 +12,7 @@ from functools import cached_property
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
-from privhelper.rules import covers
+from privhelper.bounds import Network
 from wesher.common.config.expiry import format_expiry
 from wesher.common.config.patterns import PatternIndex
 from wesher.common.config.ports import ALL_TRAFFIC, PROTOCOLS, Ports
@@ -32,6 +31,7 @@ from wesher.owner.views import firewalls
 from wesher.owner.views.effects import GroupNames
 from wesher.owner.views.exits import ExitView
 from wesher.owner.views.members import describe_members, members_to_json
+from wesher.warden.rules import covers
 
 _MAX_NAMES: Final = 400  # in one cell
 

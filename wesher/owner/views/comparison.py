@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.config.changes import BY_VARIABLE
 from wesher.common.config.ports import Ports
 from wesher.common.mesh_file.parser import ALLOW, MeshFile

@@ -14,8 +14,7 @@ from functools import cache
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Network
-from privhelper.options import Alias
+from privhelper.bounds import Network
 from wesher.common.config.changes import Change
 from wesher.common.config.names import describe_target
 from wesher.common.config.patterns import NameIndex
@@ -31,6 +30,7 @@ from wesher.owner.fleet.gateways import Residents
 from wesher.owner.fleet.guest_routes import list_reach
 from wesher.owner.fleet.guests import drop_guest_nets
 from wesher.owner.fleet.names import list_effective
+from wesher.warden.options import Alias
 
 WIDE_OPEN: Final = "every node can reach every port"
 

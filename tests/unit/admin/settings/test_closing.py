@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.admin.settings import applying, closing, planning
 from wesher.admin.settings.clients import Client
 from wesher.admin.settings.file import SettingsFile

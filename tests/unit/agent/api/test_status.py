@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-from privhelper.owner import PROOF
-from privhelper.protocol import Peer
 from tests.unit.agent.owned_node import TOKEN, Other
 from tests.unit.cli import status_answers
 from tests.unit.real_helper import OWNED, OWNER
@@ -28,6 +26,8 @@ from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, enco
 from wesher.common.state.saved_state import LastState, SavedNode
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wire.messages import NodeState
+from wesher.warden.owner import PROOF
+from wesher.warden.protocol import Peer
 
 NOW, CALENDAR = 1000.0, 1_800_000_000.0
 TODAY = 217_000_000

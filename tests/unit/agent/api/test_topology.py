@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from privhelper.protocol import Peer
 from tests.unit.agent.known_members import make_node_with_members
 from tests.unit.agent.swim.single_node import sealed
 from tests.unit.agent.swim.virtual_network import START, endpoint
@@ -28,6 +27,7 @@ from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.extensions import Handshake, HandshakeReport
 from wesher.common.wire.messages import Dead, Suspect
 from wesher.common.wire.view_query import HANDSHAKE_REQUEST
+from wesher.warden.protocol import Peer
 
 
 class Adapter:

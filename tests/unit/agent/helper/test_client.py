@@ -13,15 +13,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.addressing import derive
-from privhelper.protocol import CHUNK_BYTES, MAX_REQUEST_BYTES, REPLY, VERSION, Event, Op, Topic, encode_reply
-from privhelper.rules import HostsVerdict, PeerVerdict
 from privhelper.wireguard import Reading
 from tests.lab.owner import NET
 from tests.unit.agent.owned_node import in_event_loop, running
 from tests.unit.real_helper import OWN_KEY, OWNED, OWNER, PINNED, Helper, make_peer
 from wesher.agent.helper.client import HelperClient, HelperGone, HelperRefused, NameReport, encode_request
 from wesher.agent.helper.session import SessionError, open_session
+from wesher.warden.addressing import derive
+from wesher.warden.protocol import CHUNK_BYTES, MAX_REQUEST_BYTES, REPLY, VERSION, Event, Op, Topic, encode_reply
+from wesher.warden.rules import HostsVerdict, PeerVerdict
 
 IDLE_TURNS = 20
 """Turns of the event loop in which nothing may happen. Everything that is ready happens in two or three turns."""

@@ -7,12 +7,12 @@ from ipaddress import IPv4Address, IPv4Network, ip_network
 
 from hypothesis import strategies as st
 
-from privhelper.addressing import derive
-from privhelper.options import Pinned
 from wesher.agent.mesh.peer_selection import Policy
 from wesher.agent.swim.member import Member
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode, read_overlay_addr
 from wesher.common.wire.messages import NodeState
+from wesher.warden.addressing import derive
+from wesher.warden.options import Pinned
 
 NET = ip_network("10.0.0.0/8")
 TINY = ip_network("10.9.8.0/29")

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.mesh.carrier_admission import HANDSHAKE_BURST, MAX_CARRIERS, HandshakeLimit, Standing, find_surplus
 
 

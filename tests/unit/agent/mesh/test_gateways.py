@@ -7,9 +7,9 @@ from itertools import pairwise
 
 import pytest
 
-from privhelper.options import AcceptedSubnet
 from wesher.agent.mesh.gateways import Gateway, GatewayLiveness, SubnetHealth, get_network_bits, rank_gateways
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.warden.options import AcceptedSubnet
 
 OFFICE, CLUSTER = ip_network("192.168.7.0/24"), ip_network("10.42.0.0/16")
 OF_OTHER_VERSION = ip_network("fd00::/8")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from privhelper.addressing import derive
 from tests.unit.agent.mesh.members import NET, key, member, metadata
 from wesher.agent.mesh.key_holders import find_key_holders
 from wesher.common.metadata.node import MAX_ANNOUNCED_KEYS, AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.common.state.saved_state import LastState, SavedNode
 from wesher.common.wire.messages import NodeState
+from wesher.warden.addressing import derive
 
 OLD, NEW = b"oldk", b"newk"
 

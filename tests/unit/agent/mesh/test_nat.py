@@ -8,7 +8,7 @@ from itertools import permutations
 
 import pytest
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.agent.mesh.nat import (
     Advertisement,
     Decision,

@@ -6,11 +6,11 @@ from collections.abc import Collection
 from dataclasses import replace
 from ipaddress import ip_address
 
-from privhelper.protocol import Peer
 from tests.unit.real_helper import Helper, make_peer
 from wesher.agent.mesh.new_names import NewNames
 from wesher.common.config.timing import MAX_DEFERRAL_S
 from wesher.common.host.peer_status import PeerStatus
+from wesher.warden.protocol import Peer
 
 A, B = (Peer(name.encode() * 32, ip_address("44.0.0.1"), ip_address("10.0.0.1"), name) for name in "ab")
 

@@ -10,7 +10,6 @@ from random import Random
 
 import pytest
 
-from privhelper.addressing import derive, is_edge
 from tests.lab.policies import changed
 from tests.unit.agent.mesh.members import NET, POLICY, TINY, key, member
 from wesher.agent.mesh.own_address import (
@@ -28,6 +27,7 @@ from wesher.common.metadata.node import AddressClaim
 from wesher.common.state.saved_state import SavedLocalNode, SavedState
 from wesher.common.wire.messages import NodeState
 from wesher.common.wire.timestamps import MAX_CLOCK_SKEW_S, MIN_VALID_TIME_S
+from wesher.warden.addressing import derive, is_edge
 
 TODAY = 200_000_000
 

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.owner import is_signed
 from tests.lab.owned_nodes import OWNER, Keys, make_keys, make_ownership
 from tests.lab.owner import NET, Owner
 from wesher.agent.mesh import ownership as module
@@ -23,6 +22,7 @@ from wesher.common.admission.statements import (
 )
 from wesher.common.wire.extensions import CertificateDigest, SignedStatement, StatementList
 from wesher.common.wire.knock import Knock
+from wesher.warden.owner import is_signed
 
 SECOND, STRANGER, TOKEN = Owner(b"\2" * 32), Owner(b"\3" * 32), Owner(b"\4" * 32)
 A, B, C = map(make_keys, "abc")

@@ -11,8 +11,6 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from privhelper.addressing import derive
-from privhelper.protocol import Op, Peer, decode_request
 from tests.lab.owner import Owner
 from tests.lab.policies import changed
 from tests.unit.agent.mesh.members import NET, POLICY, TINY, a_member, key, member, metadata, rivals
@@ -21,6 +19,8 @@ from wesher.agent.mesh.peer_selection import Refusal, select_peers
 from wesher.agent.swim.member import Member
 from wesher.common.metadata.node import AddressClaim
 from wesher.common.wire.messages import NodeState
+from wesher.warden.addressing import derive
+from wesher.warden.protocol import Op, Peer, decode_request
 
 
 def list_names(named: Iterable[Peer | Member]) -> list[str]:

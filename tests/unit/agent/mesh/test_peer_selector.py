@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from privhelper.protocol import Peer
 from tests.lab.owned_nodes import make_keys, make_ownership
 from tests.lab.owner import Owner
 from tests.unit.agent.mesh.members import POLICY, RIVALS, TINY, a_rival, key, member
 from wesher.agent.mesh.peer_selection import PeerSelector, Policy, select_peers
 from wesher.agent.swim.member import Member
+from wesher.warden.protocol import Peer
 
 some_names = st.sets(st.sampled_from(RIVALS))
 

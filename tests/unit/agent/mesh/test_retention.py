@@ -11,8 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.addressing import derive
-from privhelper.protocol import Peer
 from tests.lab.policies import changed
 from tests.unit.agent.mesh.members import NET, POLICY, RIVALS, TINY, key, member, metadata
 from wesher.agent.mesh.peer_selection import select_peers
@@ -26,6 +24,8 @@ from wesher.agent.swim.member import Member
 from wesher.agent.swim.name_takeovers import TAKEOVER_TIMEOUT_S
 from wesher.common.state.saved_state import LastState, SavedNode
 from wesher.common.wire.messages import NodeState
+from wesher.warden.addressing import derive
+from wesher.warden.protocol import Peer
 
 ALIVE, SUSPECT, DEAD, LEFT = NodeState.ALIVE, NodeState.SUSPECT, NodeState.DEAD, NodeState.LEFT
 KEEP = 300.0

@@ -10,8 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.addressing import derive
-from privhelper.owner import PROOF
 from tests.lab.owner import Owner
 from tests.unit.agent.mesh.members import NET, POLICY, key, member
 from tests.unit.agent.swim.single_node import LAN, alive, sealed
@@ -26,6 +24,8 @@ from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS, Ad
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, check_room_for_token, encode, is_transient
 from wesher.common.wire.keyring import Keyring
 from wesher.common.wire.limits import MAX_SENT_META_BYTES
+from wesher.warden.addressing import derive
+from wesher.warden.owner import PROOF
 
 TODAY, THREE_DAYS_S = 217_000_000, 3 * 86400
 OWNER, CLAIM = Owner(), AddressClaim(0, 0)

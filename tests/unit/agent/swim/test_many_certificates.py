@@ -7,7 +7,6 @@ from functools import cache
 
 import pytest
 
-from privhelper.owner import certificate_statement, is_signed
 from tests.lab.owned_nodes import OWNER, Network, make_keys, make_ownership
 from tests.lab.owner import Owner
 from wesher.agent.swim.door import MAX_CHECKS_PER_S
@@ -25,6 +24,7 @@ from wesher.common.wire.extensions import (
 from wesher.common.wire.knock import DoorAnswer
 from wesher.common.wire.limits import MAX_FORGET_MESSAGES, MAX_NAME_BYTES, MAX_SENT_STATEMENTS
 from wesher.common.wire.messages import Ping, PushPull
+from wesher.warden.owner import certificate_statement, is_signed
 
 A, B, C = map(make_keys, ("alpha", "bravo", "charlie"))
 WEB = make_keys("web-1", Owner(b"t" * 32), "web-")

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.protocol import Peer
 from wesher.agent.mesh.paths.tunnel_rules import FIRST_PACKET_SPREAD_PER_PEER_S
 from wesher.agent.tunnels import first_packets
 from wesher.agent.tunnels.first_packets import (
@@ -18,6 +17,7 @@ from wesher.agent.tunnels.first_packets import (
     schedule_first_packets,
     send_into_tunnel,
 )
+from wesher.warden.protocol import Peer
 
 LOW, HIGH = b"\x01" * 32, b"\x02" * 32
 HERE, THERE = IPv4Address("127.0.0.1"), IPv4Address("10.1.2.3")

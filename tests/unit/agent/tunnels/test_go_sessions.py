@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.protocol import Peer
 from tests.unit.agent.fake_local_node import make_session
 from tests.unit.agent.swim.single_node import alive, discard_output, make_node_with, sealed, take_messages
 from tests.unit.agent.swim.virtual_network import START, endpoint
@@ -16,6 +15,7 @@ from wesher.agent.tunnels import go_sessions
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.common.wire.messages import IndirectPing
+from wesher.warden.protocol import Peer
 
 
 @pytest.mark.guards("C-95")

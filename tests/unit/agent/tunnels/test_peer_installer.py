@@ -14,17 +14,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from privhelper.addressing import Address, derive
-from privhelper.options import AcceptedSubnet, AccessRule, Pinned
-from privhelper.protocol import LEARNED, Op, Peer
-from privhelper.repairs import Repairs
-from privhelper.rules import PeerVerdict, Surroundings
+from privhelper.bounds import Address
 from tests.contract.fakes import FakeDevice, public_half
 from tests.lab.owner import NET
 from tests.unit.agent.owned_node import in_event_loop
 from tests.unit.real_helper import PINNED, DirectClient, Helper, make_peer
 from wesher.agent.helper.client import HelperRefused
 from wesher.agent.tunnels.peer_installer import PeerInstaller
+from wesher.warden.addressing import derive
+from wesher.warden.options import AcceptedSubnet, AccessRule, Pinned
+from wesher.warden.protocol import LEARNED, Op, Peer
+from wesher.warden.repairs import Repairs
+from wesher.warden.rules import PeerVerdict, Surroundings
 
 A, B, C = (make_peer(f"node-{letter}", host) for host, letter in enumerate("abc", start=1))
 ROAMED = ip_address("198.51.100.7")

@@ -18,9 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from privhelper.addressing import Address, derive
-from privhelper.protocol import Op, Peer
-from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
+from privhelper.bounds import Address
 from tests.unit.agent.mesh.members import NET, POLICY, hide, key, member, metadata
 from tests.unit.agent.owned_node import running
 from tests.unit.agent.relay_packets import make_initiation, new_index
@@ -41,6 +39,9 @@ from wesher.common.metadata.node import RELAY_FLAG, AddressClaim
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.messages import NodeState
 from wesher.common.wording.faults import Fault
+from wesher.warden.addressing import derive
+from wesher.warden.protocol import Op, Peer
+from wesher.warden.rules import HostsVerdict, PeerVerdict, Surroundings
 
 MOMENT_S = 0.01
 NAMES_WRITTEN_S = MAX_DEFERRAL_S + 2

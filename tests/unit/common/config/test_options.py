@@ -12,12 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.protocol import Op, Topic
 from tests.lab.owner import Owner
 from tests.unit.default_options import DEFAULTS
-from tests.unit.privhelper.helper_with_fakes import Helper
-from tests.unit.privhelper.strategies import pinned
+from tests.unit.warden.helper_with_fakes import Helper
+from tests.unit.warden.strategies import pinned
 from wesher.agent.helper.client import PinnedPolicy
 from wesher.common.config.options import (
     AGENT_OPTIONS,
@@ -33,6 +31,8 @@ from wesher.common.config.options import (
 )
 from wesher.common.config.start_options import StartOptions, build_pinned
 from wesher.launcher.helper_arguments import parse_arguments
+from wesher.warden.options import AcceptedSubnet, Pinned
+from wesher.warden.protocol import Op, Topic
 
 OPTIONS: Mapping[str, Option] = {option.name: option for option in (NODE_NAME_OPTION, *PINNED_OPTIONS, *AGENT_OPTIONS)}
 OFFICE, HOME, CLUSTER = map(ip_network, ("192.168.7.0/24", "192.168.1.20/32", "fd00:7::/64"))

@@ -8,12 +8,12 @@ from ipaddress import ip_address
 
 import pytest
 
-from privhelper.options import Alias
 from wesher.common.config.changes import check_settings
 from wesher.common.config.names import MAX_ALIASES, parse_aliases, parse_split_dns
 from wesher.common.config.options import describe_value
 from wesher.common.config.start_options import build_pinned
 from wesher.common.mesh_file.parser import parse_mesh_file
+from wesher.warden.options import Alias
 
 FILE = f"""
 overlay-net = "10.70.0.0/16"

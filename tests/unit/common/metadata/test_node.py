@@ -12,7 +12,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.metadata import node as node_meta
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
 from wesher.common.metadata.node import (

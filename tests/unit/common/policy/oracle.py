@@ -1,7 +1,7 @@
 """What an access rule opens, written out again without `Policy`."""
 
-from privhelper.addressing import Address
-from privhelper.options import AccessRule
+from privhelper.bounds import Address
+from wesher.warden.options import AccessRule
 
 
 def is_open_to(rule: AccessRule, address: Address | None, port: int, protocol: str = "tcp") -> bool:

@@ -7,12 +7,12 @@ from itertools import combinations, product
 
 import pytest
 
-from privhelper.rules import matches_name
 from tests.unit.common.policy.oracle import is_open_to
 from wesher.common.config.guests import parse_guests
 from wesher.common.config.options import parse_access_rules
 from wesher.common.policy.digest import digest_policy
 from wesher.common.policy.policy import Policy
+from wesher.warden.rules import matches_name
 
 NAMES = ("web", "web*", "*", "db1+WEB")
 RULES = [*map("".join, product(NAMES, ("", ":192.168.7.0/24", ":192.168.7.5"), ("", ":22", ":23", ":22-23")))]

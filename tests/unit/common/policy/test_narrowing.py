@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.rules import matches_name
 from tests.unit.common.policy.oracle import is_open_to
 from wesher.common.config.changes import check_changes
 from wesher.common.config.settings import Settings
 from wesher.common.policy.narrowing import narrow, only_closes
+from wesher.warden.rules import matches_name
 
 OFFICE = {"WESHER_ROUTES": "192.168.7.0/24=192.168.7.1"}
 OWNER = Settings({"WESHER_OWNER": "AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER"})

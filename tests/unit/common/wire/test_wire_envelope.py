@@ -18,7 +18,6 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.rules import _LOW_ORDER
 from tests.lab.keys import public_key_of
 from tests.lab.owned_nodes import OWNER, Keys, make_keys, make_ownership
 from tests.lab.owner import Owner
@@ -29,6 +28,7 @@ from wesher.common.wire.errors import WireError
 from wesher.common.wire.extensions import SignedStatement, encode_statements
 from wesher.common.wire.messages import Ack, Ping
 from wesher.launcher.keys import NodeKeys
+from wesher.warden.rules import _LOW_ORDER
 
 PAGE = Path(__file__).parents[4] / "docs" / "internals" / "envelopes.md"
 VECTORS = {

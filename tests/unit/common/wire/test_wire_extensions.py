@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.addressing import MAX_NAME
 from wesher.common.wire.errors import WireError
 from wesher.common.wire.extensions import (
     MAX_REFUSAL_BYTES,
@@ -45,6 +44,7 @@ from wesher.common.wire.limits import (
     MAX_USER_STATE_BYTES,
 )
 from wesher.common.wire.messages import PushPull, UserMessage
+from wesher.warden.addressing import MAX_NAME
 
 RECORDS = st.builds(
     KeyRecord,

@@ -9,12 +9,12 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.addressing import derive, is_edge
-from privhelper.options import Pinned
-from privhelper.rules import Surroundings, possible_addresses
 from tests.lab.owner import NET
 from tests.unit.real_helper import PINNED
 from wesher.launcher.wireguard.overlay_check import OverlayConflict, check_overlay
+from wesher.warden.addressing import derive, is_edge
+from wesher.warden.options import Pinned
+from wesher.warden.rules import Surroundings, possible_addresses
 
 OWN = derive(NET, b"self", 0)
 WIDE = ip_network((OWN, 9), strict=False)

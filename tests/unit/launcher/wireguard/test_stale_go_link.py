@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.addressing import derive
-from privhelper.host_networks import HostNetworks
-from privhelper.rtnetlink import HostAddress, HostLink
 from tests.unit.real_helper import PINNED
 from wesher.launcher.wireguard.link import is_stale_go_link
+from wesher.warden.addressing import derive
+from wesher.warden.dumps import HostAddress, HostLink
+from wesher.warden.host_networks import HostNetworks
 
 OWN = str(derive(PINNED.overlay_net, PINNED.node_name.encode(), 0))
 

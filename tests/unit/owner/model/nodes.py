@@ -25,8 +25,7 @@ from unittest.mock import patch
 import pytest
 from nacl.public import PrivateKey
 
-from privhelper.addressing import Address
-from privhelper.owner import is_signed
+from privhelper.bounds import Address
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
 from tests.unit.owner.model.edits import make_guest_key
 from tests.unit.owner.model.expiry import DAY_S, NEVER
@@ -61,6 +60,7 @@ from wesher.gateway.guests import read_guests, read_link
 from wesher.gateway.rules import Forwarding
 from wesher.launcher import reload
 from wesher.owner.process import Outcome
+from wesher.warden.owner import is_signed
 
 _SETTINGS_FILE: Final = "settings"
 _GUESTS_FILE: Final = "./guests.conf"

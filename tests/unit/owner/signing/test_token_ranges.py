@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.addressing import Network
-from privhelper.mesh import MAX_BLOCKED
+from privhelper.bounds import Network
 from wesher.common.admission.statements import Token, find_overlapping_tokens
 from wesher.common.output.messages import CommandError
 from wesher.owner.signing.token_ranges import choose_range, is_inside
+from wesher.warden.mesh import MAX_BLOCKED
 
 NET = ip_network("10.0.0.0/24")
 

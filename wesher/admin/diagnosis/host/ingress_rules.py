@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from privhelper.sandbox import NET_ADMIN
 from wesher.common.config.guests import GUESTS_INTERFACE, select_guest_nets
 from wesher.common.config.options import GUESTS_FILE

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.host.socket_table import list_sockets
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from privhelper.sandbox import NET_ADMIN
 from wesher.admin.diagnosis.host.ingress_rules import describe_firewall
 from wesher.common.findings import Finding, broken, ok, unknown

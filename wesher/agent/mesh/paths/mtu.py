@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 
 WIDE: Final = inf
 """The width of a path that carries the MTU. That of any other is the largest packet that passes, in bytes."""

@@ -20,9 +20,9 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import LOOPBACK
+from privhelper.bounds import Address
+from wesher.warden.protocol import LEARNED, Peer
+from wesher.warden.rules import LOOPBACK
 
 MAX_RELAYS_TRIED: Final = 3
 

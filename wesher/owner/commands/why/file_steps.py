@@ -11,8 +11,7 @@ import shlex
 import time
 from collections.abc import Collection, Mapping, Sequence
 
-from privhelper.addressing import Address, Network
-from privhelper.options import Alias
+from privhelper.bounds import Address, Network
 from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.names import describe_target
 from wesher.common.config.options import describe_value
@@ -30,6 +29,7 @@ from wesher.owner.fleet.access import identify_guest
 from wesher.owner.fleet.gateways import read_policy
 from wesher.owner.fleet.guest_routes import name_gateways
 from wesher.owner.fleet.guests import ServedGuest, to_guest
+from wesher.warden.options import Alias
 
 
 def find_served(tunnel: Tunnel, hub: Facts) -> Guest | None:

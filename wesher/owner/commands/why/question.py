@@ -7,8 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from privhelper.addressing import Address, Network
-from privhelper.options import Alias
+from privhelper.bounds import Address, Network
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import parse_port
 from wesher.common.mesh_file.guests import GuestEntry, Tunnel
@@ -21,6 +20,7 @@ from wesher.common.wording.text import Name
 from wesher.owner.fleet import census
 from wesher.owner.fleet.guest_history import GuestHistory
 from wesher.owner.local.project import select_hubs
+from wesher.warden.options import Alias
 
 
 class Arguments(NamedTuple):

@@ -27,7 +27,7 @@ from ipaddress import ip_network
 from socket import IPPROTO_TCP
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.bounds import Address
 from wesher.common.connections.entries import RECENT_S, Excerpt, SearchRecord
 from wesher.common.connections.wording import format_time
 from wesher.common.findings import Finding, Severity, broken, ok, unknown

@@ -13,7 +13,7 @@ from math import comb
 from operator import attrgetter
 from typing import Final, NamedTuple, TypeVar
 
-from privhelper.addressing import Address, Network
+from privhelper.bounds import Address, Network
 from wesher.common.config.expiry import format_expiry
 from wesher.common.config.patterns import PatternIndex
 from wesher.common.findings import Finding

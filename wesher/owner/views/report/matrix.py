@@ -16,7 +16,7 @@ from ipaddress import ip_network
 from itertools import islice
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.bounds import Network
 from wesher.common.config.ports import NO_PORTS, Ports
 from wesher.common.policy.grants import FromNode, Source, Target, contains
 from wesher.common.policy.policy import Policy

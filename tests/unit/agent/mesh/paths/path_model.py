@@ -8,11 +8,11 @@ from ipaddress import ip_address
 from math import inf
 from typing import Any
 
-from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Peer
+from privhelper.bounds import Address
 from wesher.agent.mesh.paths.order import Path, Reach, RelayPeer
 from wesher.agent.mesh.paths.selection import Paths
 from wesher.common.host.peer_status import PeerStatus
+from wesher.warden.protocol import LEARNED, Peer
 
 WIREGUARD_PORT = 51820
 

@@ -8,7 +8,6 @@ from math import inf
 
 import pytest
 
-from privhelper.protocol import Peer
 from wesher.agent.mesh.paths.order import Reach, RelayPeer
 from wesher.agent.mesh.paths.selection import Paths
 from wesher.agent.mesh.paths.tunnel_silence import (
@@ -18,6 +17,7 @@ from wesher.agent.mesh.paths.tunnel_silence import (
     SECOND_CONFIRMATION_S,
 )
 from wesher.common.host.peer_status import PeerStatus
+from wesher.warden.protocol import Peer
 
 LOWER, HIGHER = b"\x01" * 32, b"\xff" * 32
 PUBLIC = ip_address("44.0.0.2")

@@ -8,9 +8,7 @@ from math import inf
 
 import pytest
 
-from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import LOOPBACK
+from privhelper.bounds import Address
 from tests.unit.agent.mesh.paths.path_model import (
     ANSWERING,
     HIDDEN,
@@ -40,6 +38,8 @@ from wesher.agent.mesh.paths.tunnel_silence import (
     MIN_TEST_INTERVAL_S,
     PATIENCE_S,
 )
+from wesher.warden.protocol import LEARNED, Peer
+from wesher.warden.rules import LOOPBACK
 
 ADVERTISING = ANSWERING._replace(working=None)
 NEIGHBOUR = HIDDEN._replace(working=LOCAL)

@@ -6,7 +6,6 @@ from math import inf
 
 import pytest
 
-from privhelper.protocol import LEARNED
 from tests.unit.agent.mesh.paths.path_model import (
     ANSWERING,
     HIDDEN,
@@ -30,6 +29,7 @@ from tests.unit.agent.mesh.paths.path_model import (
 from wesher.agent.mesh.paths.order import Path, Reach
 from wesher.agent.mesh.paths.selection import Paths
 from wesher.agent.mesh.paths.tunnel_silence import PATIENCE_S
+from wesher.warden.protocol import LEARNED
 
 
 def make_punched_node() -> Node:

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.protocol import LEARNED, Peer
 from tests.unit.agent.mesh.paths.path_model import (
     ANSWERING,
     HIDDEN,
@@ -34,6 +33,7 @@ from wesher.agent.mesh.paths.selection import HIGHER_KEY_PATH_DELAY_S, OPENING_D
 from wesher.agent.mesh.paths.tunnel_rules import FIRST_PACKET_SPREAD_PER_PEER_S, FIRST_RETRY_DELAY_S, PATH_REST_S
 from wesher.agent.mesh.paths.tunnel_silence import BRIEF_PATIENCE_S, KEEPALIVE_PATIENCE_S, PATIENCE_S
 from wesher.common.host.peer_status import PeerStatus
+from wesher.warden.protocol import LEARNED, Peer
 
 
 def test_a_path_that_works_is_left_alone() -> None:

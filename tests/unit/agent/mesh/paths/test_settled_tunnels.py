@@ -9,8 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from privhelper.protocol import Peer
-from privhelper.rules import LOOPBACK
 from tests.unit.agent.mesh.paths.path_model import (
     ANSWERING,
     HIDDEN,
@@ -30,6 +28,8 @@ from wesher.agent.mesh.paths.mtu import AVOID_S
 from wesher.agent.mesh.paths.order import Path, Reach, RelayPeer
 from wesher.agent.mesh.paths.selection import Paths
 from wesher.agent.mesh.paths.tunnel_rules import Tunnel
+from wesher.warden.protocol import Peer
+from wesher.warden.rules import LOOPBACK
 
 
 def hear_news(node: Node, peer: Peer, random: Random) -> None:

@@ -9,13 +9,13 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.rules import matches_name
 from tests.unit.common.policy.oracle import is_open_to
 from tests.unit.owner.fake_hosts import report_rules
 from tests.unit.owner.views.report.company import NET, OFFICE, make_fleet
 from wesher.owner.fleet.members import Silence, Verdict
 from wesher.owner.views.report.devices import Mesh
 from wesher.owner.views.report.matrix import Matrix
+from wesher.warden.rules import matches_name
 
 FLEET = make_fleet(5)
 ADDRESSES = [one.address for one in FLEET.facts["hub1"].guests]
