@@ -1,15 +1,19 @@
-"""The helper's half of access rules (--allow): keeping one nftables set per name pattern up to date.
+"""The nftables table of the access rules (--allow): the members of its sets of nodes, and root's new rules.
 
-Each set holds the overlay addresses of the peers whose names match its pattern. The table and the rules that consult
-the sets come from the launcher (wesher/launcher/wireguard/access_table.py), along with the netlink socket that owns the
-table, so no other program can change or flush it. Later rules come from root (reload.py).
+The table and its rules come from the launcher (wesher/launcher/wireguard/access_table.py), along with the netlink
+socket that owns the table, so no other program can change or flush it. Each rule admits the overlay addresses in one
+set. The warden says which addresses those are, but it never sends a rule. Later rules are transactions that root has
+compiled and written to a file, which neither we nor the warden can write.
 """
 
-from collections.abc import Collection, Iterable, Mapping
-from typing import Final
+import json
+import os
+import zlib
+from collections.abc import Collection, Iterable
+from typing import Any, Final
 
-from privhelper.bounds import Address
-from privhelper.netlink import CREATE, Change, Netlink, attribute, nested
+from privhelper.bounds import Address, make_refusal
+from privhelper.netlink import CREATE, Change, Netlink, attribute, decode_changes, nested
 
 # <linux/netfilter/nfnetlink.h> and <linux/netfilter/nf_tables.h>
 INET: Final = b"\1\0\0\0"  # struct nfgenmsg, for the family that covers both IP versions
@@ -41,54 +45,68 @@ def commit(netfilter: Netlink, changes: Iterable[Change]) -> None:
     netfilter.change_together([_BATCH_BEGIN, *changes, _BATCH_END])
 
 
-class AccessSets:
-    """The sets of the `table` that the socket `netfilter` owns. `sets` has their names by pattern. Methods raise
-    OSError if the kernel refuses a change."""
+class AccessTable:
+    """The `table` that the socket `netfilter` owns. `rules_fd` is root's file, if there is one. Methods raise OSError.
 
-    def __init__(self, netfilter: Netlink, table: str, sets: Mapping[str, str]) -> None:
+    `node_sets` names the sets whose members the warden may change, and only root's file replaces them. The table has
+    other sets too, such as those of guests and of ports.
+    """
+
+    def __init__(self, netfilter: Netlink, table: str, node_sets: Collection[str], rules_fd: int | None = None) -> None:
+        self.node_sets = frozenset(node_sets)
         self._netfilter = netfilter
         self._table = encode_table(table)
-        self._sets = sets
+        self._rules_fd = rules_fd
 
-    def grant(self, address: Address, patterns: Collection[str]) -> None:
-        """Add `address` to the sets for `patterns`."""
-        changes = [Change(_ADD_ELEMENTS, self._encode(pattern, address), CREATE) for pattern in patterns]
+    def add_members(self, members: Iterable[tuple[Address, str]]) -> None:
+        """Add each address to the set that is named with it."""
+        changes = [Change(_ADD_ELEMENTS, self._encode_element(address, name), CREATE) for address, name in members]
         if changes:
             commit(self._netfilter, changes)
 
-    def withdraw(self, address: Address, *, except_for: Collection[str] = ()) -> None:
-        """Remove `address` from the sets, except from those for the patterns `except_for`.
+    def remove_members(self, members: Iterable[tuple[Address, str]]) -> None:
+        """Remove each address from the set that is named with it.
 
         It asks the kernel which sets have the address, because deleting a missing element fails, and the rollback takes
         milliseconds. Adding it first in the same transaction won't do: a packet that overlaps the commit can find it.
         """
-        changes = []
-        for pattern in self._sets.keys() - except_for:
-            element = self._encode(pattern, address)
-            if self._netfilter.exists(_GET_ELEMENTS, element):
-                changes.append(Change(DELETE_ELEMENTS, element))
-        if changes:
-            commit(self._netfilter, changes)
+        elements = [self._encode_element(address, name) for address, name in members]
+        present = [element for element in elements if self._netfilter.exists(_GET_ELEMENTS, element)]
+        if present:
+            commit(self._netfilter, [Change(DELETE_ELEMENTS, element) for element in present])
 
-    def prepare(self, sets: Mapping[str, str], transactions: Iterable[Iterable[Change]]) -> None:
-        """Add what new rules need, including their `sets`.
+    def prepare(self, checksum: int) -> None:
+        """Add the sets and chains that root's new rules need, and that no rule uses yet."""
+        new_rules = self._read_new_rules(checksum)
+        self.node_sets |= frozenset(new_rules["sets"].values())
+        for changes in new_rules["preparation"]:
+            commit(self._netfilter, decode_changes(changes))
 
-        Those are kept up to date from now on, even if `switch` fails. Otherwise later rules could come to use a set
-        with an address that has changed hands.
-        """
-        self._sets = {**self._sets, **sets}
-        for changes in transactions:
-            commit(self._netfilter, changes)
+    def switch(self, checksum: int) -> None:
+        """Replace all rules at once with root's new ones, and delete the sets that only the old ones needed."""
+        new_rules = self._read_new_rules(checksum)
+        commit(self._netfilter, decode_changes(new_rules["switch"]))
+        self.node_sets = frozenset(new_rules["sets"].values())
 
-    def switch(self, sets: Mapping[str, str], changes: Iterable[Change]) -> None:
-        """Commit the `changes` that replace all rules at once, and delete the sets other than `sets`."""
-        commit(self._netfilter, changes)
-        self._sets = sets
-
-    def delete_table(self) -> None:
+    def delete(self) -> None:
         """Stop filtering. Only call this once there are no tunnels."""
         commit(self._netfilter, [Change(DELETE_TABLE, self._table)])
 
-    def _encode(self, pattern: str, address: Address) -> bytes:
+    def _read_new_rules(self, checksum: int) -> Any:
+        """Return the JSON in root's file, provided that root has finished writing it, and that it is still the text
+        which the warden has read."""
+        text = b""
+        if self._rules_fd is not None:
+            text = os.pread(self._rules_fd, os.fstat(self._rules_fd).st_size, 0)
+        if not text.endswith(b"\n") or compute_checksum(text) != checksum:
+            raise make_refusal("access rules that root has not written")
+        return json.loads(text)
+
+    def _encode_element(self, address: Address, set_name: str) -> bytes:
         element = nested(_NFTA_LIST_ELEM, nested(_NFTA_SET_ELEM_KEY, attribute(_NFTA_DATA_VALUE, address.packed)))
-        return self._table + encode_text(_NFTA_SET, self._sets[pattern]) + nested(_NFTA_ELEMENTS, element)
+        return self._table + encode_text(_NFTA_SET, set_name) + nested(_NFTA_ELEMENTS, element)
+
+
+def compute_checksum(text: bytes) -> int:
+    """Return a checksum that tells one file of root's from the next. Nobody else can write one, so CRC-32 will do."""
+    return zlib.crc32(text)

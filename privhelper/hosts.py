@@ -1,4 +1,4 @@
-"""The nodes' names in the hosts file, written through one file descriptor that was opened before the agent started.
+"""The nodes' names in the hosts file, written through one file descriptor that the launcher has opened.
 
 A managed line ends with a banner that names the interface. The Go wesher writes the same lines:
 
@@ -38,7 +38,6 @@ import time
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
 from typing import Final
@@ -115,38 +114,59 @@ def parse_names(content: bytes) -> frozenset[str]:
     return frozenset(names)
 
 
-@dataclass
+def find_lines(content: bytes, banner: bytes, address: Address, *, except_for: Collection[str]) -> Iterator[int]:
+    """Yield the offsets of the enabled lines for `address` with `banner`, except those with a name in `except_for`."""
+    enabled_line = _compile_line_pattern(banner, is_enabled=True)
+    spared_lines = {_encode_line(address, name, banner) for name in except_for}
+    address_field = f"{address}\t".encode("ascii")
+
+    offset = content.find(address_field)
+    while offset >= 0:
+        line = enabled_line.match(content, offset)  # None unless one of our enabled lines starts there
+        if line is not None and line.group() not in spared_lines:
+            yield line.start()
+        offset = content.find(address_field, offset + 1)
+
+
+def _compile_line_pattern(banner: bytes, *, is_enabled: bool) -> re.Pattern[bytes]:
+    first_byte = rb"(?!#)" if is_enabled else rb"(?=#)"
+    return re.compile(rb"(?m)^%s.*%s[^\S\n]*$\n?" % (first_byte, re.escape(banner)))
+
+
+def _encode_line(address: Address, name: str, banner: bytes) -> bytes:
+    return f"{address}\t{name}\t".encode("ascii") + banner + b"\n"
+
+
 class _Gap:
     """The part of a gap that is still free. It consists of whole disabled lines."""
 
-    start: int
-    end: int
+    def __init__(self, start: int, end: int) -> None:
+        self.start = start
+        self.end = end
 
 
 class HostsFile:
-    """The open hosts file `fd`, in which the lines that end with `banner` are ours. Methods raise OSError.
+    """The open hosts file `fd`, in which the lines that end with `banner` are ours. Methods raise OSError."""
 
-    `host_name` may differ from the node's name. `host_names` has it with and without its domain, and no peer may have
-    either, even if it is in none of the operator's lines.
-    """
-
-    def __init__(self, fd: int, path: str, banner: bytes, host_name: str = "") -> None:
+    def __init__(self, fd: int, banner: bytes) -> None:
         self._fd = fd
-        self._path = path
+        self._banner = banner
         self._line_end = banner + b"\n"
-
-        our_line = rb".*%s[^\S\n]*$\n?" % re.escape(banner)
-        self._enabled_line = re.compile(rb"(?m)^(?!#)" + our_line)
-        self._disabled_line = re.compile(rb"(?m)^(?=#)" + our_line)
+        self._enabled_line = _compile_line_pattern(banner, is_enabled=True)
+        self._disabled_line = _compile_line_pattern(banner, is_enabled=False)
         self._resting: set[int] = set()  # the offsets of the lines that the current change has disabled
 
-        full_name = host_name.lower()
-        short_name, _, _ = full_name.partition(".")
-        self.host_names = {full_name, short_name} - {""}
-
-    def read_taken_names(self) -> frozenset[str]:
-        """Return the names in the operator's lines, in lower case."""
-        return parse_names(self._read())
+    def read(self) -> bytes:
+        """Return the whole file. Raises OSError (EFBIG) if it is larger than MAX_FILE."""
+        # Always asking for MAX_FILE bytes would waste memory: so large a buffer fits only at the top of the heap, which
+        # would grow with each result that stays cached. So ask for the file's size, and one byte more to detect growth.
+        size = min(os.fstat(self._fd).st_size, MAX_FILE)
+        content = os.pread(self._fd, size + 1, 0)
+        if len(content) > size:  # the file may have just grown
+            content = os.pread(self._fd, MAX_FILE + 1, 0)
+        if len(content) > MAX_FILE:
+            raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
+        return content
 
     def write(
         self, names: Mapping[Address, str], further: Mapping[str, Address] = {}, *, at_exit: bool = False
@@ -157,14 +177,11 @@ class HostsFile:
         `at_exit` marks the last write, which waits for the disk. If it leaves no names, it also removes our lines
         from the end of the file. Only root removes those in other places (wesher/launcher/hosts_cleanup.py).
 
-        Raises OSError, with ESTALE if the file has been replaced, and EAGAIN if another process keeps it locked.
+        Raises OSError, with EAGAIN if another process keeps the file locked.
         """
-        if self.is_replaced():  # the new file may hold a copy of our lines, but we can't open it
-            raise OSError(errno.ESTALE, "the hosts file was replaced; remove wesher's lines from the new file")
-
-        first_lines = {self._encode_line(address, name) for address, name in names.items()}
-        wanted_lines = first_lines | {self._encode_line(address, name) for name, address in further.items()}
-        content = self._read()
+        first_lines = {_encode_line(address, name, self._banner) for address, name in names.items()}
+        wanted_lines = first_lines | {_encode_line(address, name, self._banner) for name, address in further.items()}
+        content = self.read()
         if not at_exit and self._is_up_to_date(content, wanted_lines):
             return False
 
@@ -195,39 +212,8 @@ class HostsFile:
 
     def disable(self, address: Address, *, except_for: Collection[str] = ()) -> None:
         """Disable our lines for `address`, except those with the names in `except_for`."""
-        for offset in self.find_lines(address, except_for=except_for):
+        for offset in find_lines(self.read(), self._banner, address, except_for=except_for):
             self._disable_line(offset)
-
-    def find_lines(self, address: Address, *, except_for: Collection[str]) -> Iterator[int]:
-        """Yield the offsets of our enabled lines for `address`, except those with the names in `except_for`."""
-        spared_lines = {self._encode_line(address, name) for name in except_for}
-        content = self._read()
-        address_field = f"{address}\t".encode("ascii")
-
-        offset = content.find(address_field)
-        while offset >= 0:
-            line = self._enabled_line.match(content, offset)  # None unless one of our enabled lines starts there
-            if line is not None and line.group() not in spared_lines:
-                yield line.start()
-            offset = content.find(address_field, offset + 1)
-
-    def is_replaced(self) -> bool:
-        """Return whether our file is no longer the one at the path, whether or not there is another."""
-        try:
-            our_file = os.fstat(self._fd)
-            return our_file.st_nlink == 0 or not os.path.samestat(our_file, os.stat(self._path))
-        except OSError:
-            return True
-
-    def has_replacement(self) -> bool:
-        """Return whether there is another file at the path, which the next helper could open."""
-        try:
-            return not os.path.samestat(os.fstat(self._fd), os.stat(self._path))
-        except OSError:
-            return False
-
-    def _encode_line(self, address: Address, name: str) -> bytes:
-        return f"{address}\t{name}\t".encode("ascii") + self._line_end
 
     def _is_up_to_date(self, content: bytes, wanted_lines: Set[bytes]) -> bool:
         """Return whether `content` ends with a line break, and our enabled lines in it are exactly `wanted_lines`."""
@@ -238,7 +224,7 @@ class HostsFile:
     def _disable_stale_lines(self, wanted_lines: Set[bytes]) -> set[bytes]:
         """Disable our lines that aren't wanted or are duplicates, and return the wanted ones that the file lacks."""
         missing_lines = set(wanted_lines)
-        for line in self._enabled_line.finditer(self._read()):
+        for line in self._enabled_line.finditer(self.read()):
             if line.group() in missing_lines:
                 missing_lines.remove(line.group())
             else:
@@ -254,7 +240,7 @@ class HostsFile:
 
         With `#` or white space, a reader in the middle of `db10` would be left with `db1`. No name contains a `*`.
         """
-        content = self._read()
+        content = self.read()
         seams = list_seams(content, len(content) + READ_BYTES + 1)
         for line in self._disabled_line.finditer(content):
             entry, _, _ = line.group()[1:].partition(b"#")
@@ -266,7 +252,7 @@ class HostsFile:
 
         Lines before a MARK have to stay, even if they are ours: an earlier release has put names across seams.
         """
-        content = self._read()
+        content = self.read()
         mark = content.rfind(MARK + self._line_end)
         if mark < 0 or not _MARK_LINE.match(content, mark) or self._disabled_line.sub(b"", content[mark:]):
             return
@@ -286,7 +272,7 @@ class HostsFile:
         if not lines:
             return []
 
-        content = self._read()
+        content = self.read()
         gaps = [gap for gap in self._list_gaps(content) if gap.start >= start]
         first_offsets: dict[bytes, int] = {}  # by address
         for enabled_line in self._enabled_line.finditer(content):
@@ -351,7 +337,7 @@ class HostsFile:
         """Append disabled lines that end at the seams wherever they can. Large amounts take several calls, because each
         of Go's seams depends on the line at the one before."""
         self._append(b"")
-        content = self._read()
+        content = self.read()
 
         room = b""
         if not content.endswith(self._line_end) or len(content) not in _find_regular_seams(content, len(content) + 1):
@@ -371,7 +357,7 @@ class HostsFile:
 
     def _append(self, lines: bytes) -> None:
         """End the last line if it is open, and append all of `lines`, or nothing if the disk is full."""
-        content = self._read()
+        content = self.read()
         is_last_line_open = bool(content) and not content.endswith(b"\n")
         line_break = b"\n" if is_last_line_open else b""
         try:
@@ -387,18 +373,6 @@ class HostsFile:
         self._pwrite(disabled_lines, offset)
         for first_byte in re.finditer(rb"(?m)^[^\n#]", lines):
             self._pwrite(first_byte.group(), offset + first_byte.start())
-
-    def _read(self) -> bytes:
-        """Return the whole file. Raises OSError (EFBIG) if it is larger than MAX_FILE."""
-        # Always asking for MAX_FILE bytes would waste memory: so large a buffer fits only at the top of the heap, which
-        # would grow with each result that stays cached. So ask for the file's size, and one byte more to detect growth.
-        size = min(os.fstat(self._fd).st_size, MAX_FILE)
-        content = os.pread(self._fd, size + 1, 0)
-        if len(content) > size:  # the file may have just grown
-            content = os.pread(self._fd, MAX_FILE + 1, 0)
-        if len(content) > MAX_FILE:
-            raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
-        return content
 
     def _pwrite(self, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`, in as many system calls as it takes."""

@@ -8,11 +8,13 @@ A message consists of a header, a struct that depends on its type, and attribute
 Nothing here knows what a message means.
 """
 
+import errno
 import os
+import select
 import socket
 import struct
 import sys
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
@@ -57,6 +59,11 @@ class Change(NamedTuple):
     kind: int
     body: bytes
     flags: int = 0
+
+
+def decode_changes(changes: Iterable[tuple[int, str, int]]) -> list[Change]:
+    """Decode changes that root has compiled and stored as JSON, with their bodies in hex."""
+    return [Change(kind, bytes.fromhex(body), flags) for kind, body, flags in changes]
 
 
 def aligned(length: int) -> int:
@@ -116,6 +123,14 @@ def connect(protocol: int, groups: int = 0) -> socket.socket:
     return opened
 
 
+def wait_until_readable(fds: Collection[int], timeout_s: float | None = None) -> set[int]:
+    """Return those of `fds` that are readable or closed, as soon as there is one or the time is up."""
+    poller = select.poll()
+    for fd in fds:
+        poller.register(fd, select.POLLIN)
+    return {fd for fd, _ in poller.poll(None if timeout_s is None else timeout_s * 1000)}
+
+
 def _pack_request(kind: int, flags: int, sequence: int, body: bytes) -> bytes:
     return _HEADER.pack(_HEADER.size + len(body), kind, flags | _REQUEST, sequence, 0) + _pad(body)
 
@@ -167,8 +182,10 @@ class Netlink:
         """Return whether the kernel has the object that a question names. Raises OSError for any other error."""
         try:
             next(self._exchange(kind, body, 0))
-        except FileNotFoundError:
-            return False
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ENODEV):
+                return False
+            raise
         return True
 
     def dump(self, kind: int, body: bytes, parse: Callable[[bytes], T | None]) -> list[T]:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.bounds import Address, Network
+from privhelper.bounds import MAIN_TABLE, Address, Network
 from privhelper.netlink import FAMILY, attribute, attributes
 
 # Message types, RTM_…
@@ -53,8 +53,6 @@ FRA_SUPPRESS_IFGROUP, FRA_SUPPRESS_PREFIXLEN = 13, 14
 FRA_UID_RANGE, FRA_PROTOCOL, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 20, 21, 22, 23, 24
 TO_TABLE, GO_TO, DO_NOTHING = 1, 2, 3
 
-MAIN_TABLE: Final = 254
-LOCAL_TABLE: Final = 255
 PROTOCOL_KERNEL: Final = 2
 PROTOCOL_STATIC: Final = 4
 PROTOCOL_DHCP: Final = 16

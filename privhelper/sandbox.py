@@ -16,8 +16,7 @@ import time
 import traceback
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import prctl
 
@@ -44,8 +43,7 @@ class NoSandbox(Exception):
     """A process can't enter its sandbox. The message gives the reason in one line."""
 
 
-@dataclass(frozen=True, slots=True)
-class Sandbox:
+class Sandbox(NamedTuple):
     """A prepared sandbox.
 
     If the kernel refuses a layer, the methods raise NoSandbox in strict mode, and otherwise return a warning to log.

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 
 from privhelper.bounds import Address, Network
-from privhelper.wireguard import Reading
+from privhelper.protocol import Reading
 from tests.lab.keys import public_key_of
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import Backend

@@ -10,7 +10,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.wireguard import UserspaceDevice
+from privhelper.wireguard_go import UserspaceDevice
 from tests.contract.device_contract import (
     CLAIMS,
     KEEPALIVE,

@@ -20,10 +20,11 @@ from unittest.mock import patch
 
 import pytest
 
-from privhelper.bounds import Address, Network
+from privhelper.bounds import SUBNET_TABLE, Address, Network
 from privhelper.netlink import MAX_DATAGRAM, Netlink, messages
+from privhelper.routing import ALIAS, TUNNEL_METRIC
 from privhelper.rtnetlink import DELETE_ROUTE, DELETE_RULE, NEW_ADDRESS, NEW_ROUTE, NEW_RULE
-from privhelper.wireguard import UserspaceDevice
+from privhelper.wireguard_go import UserspaceDevice
 from tests.contract.machine import NamespaceMachine
 from tests.lab import until
 from wesher.common.host.wireguard import Backend
@@ -34,13 +35,13 @@ from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_
 from wesher.launcher.wireguard.notifications import subscribe_to_changes
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 from wesher.warden.dumps import HostLink
-from wesher.warden.host_networks import ALIAS, SUBNET_TABLE, Host, instance_number, read_networks
+from wesher.warden.host_networks import Host, instance_number, read_networks
 from wesher.warden.host_networks import surroundings as surroundings_of
 from wesher.warden.lifetime import TunnelsLost
 from wesher.warden.options import AcceptedSubnet, Pinned
 from wesher.warden.protocol import LEARNED, Peer
 from wesher.warden.resolvers import parse_resolv_conf
-from wesher.warden.routes import TUNNEL_METRIC, Routes
+from wesher.warden.routes import Routes
 from wesher.warden.rules import PeerVerdict, Surroundings, is_local_address
 from wesher.warden.subnet_rules import PRIORITY_COUNT
 

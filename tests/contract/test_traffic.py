@@ -11,7 +11,7 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from privhelper.wireguard import UserspaceDevice
+from privhelper.wireguard_go import UserspaceDevice
 from tests.contract.device_contract import PINNED, Device, set_peers
 from tests.contract.machine import NamespaceMachine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from privhelper.routing import ALIAS
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.faults import expect
 from tests.lab.installation import find_python
@@ -33,7 +34,6 @@ from tests.lab.mesh import (
 from tests.lab.split_layout import as_user, start_agent, start_helper, start_split
 from wesher.admin.control.command_answers import MemberList
 from wesher.common.wording.faults import Fault
-from wesher.warden.host_networks import ALIAS
 
 pytestmark = pytest.mark.root
 

@@ -9,10 +9,10 @@ import json
 from dataclasses import dataclass
 from typing import Any, Final
 
+from privhelper.bounds import SUBNET_TABLE
 from tests.lab import Node
 from tests.lab.mesh import INTERFACE, managed_names
 from wesher.launcher.wireguard.access_names import name_table
-from wesher.warden.host_networks import SUBNET_TABLE
 
 LISTINGS: Final = {
     "links": "ip -j -d link",

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 from unittest.mock import patch
 
-from privhelper.wireguard import Reading
+from privhelper.protocol import Reading
 from tests.contract.fakes import FakeDevice, FakeLink, FakeMachine
 from tests.sim.sockets import LineEnd
 from tests.sim.underlay import Underlay

@@ -15,7 +15,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.wireguard import KernelDevice
+from privhelper.wireguard_kernel import KernelDevice
 from tests.contract.device_contract import (
     CLAIMS,
     PINNED,

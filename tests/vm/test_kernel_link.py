@@ -12,13 +12,13 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.netlink import Netlink
+from privhelper.routing import ALIAS
 from tests.contract.device_contract import PORT
 from tests.contract.machine import NamespaceMachine
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.link import WIREGUARD, is_unconfigured
 from wesher.launcher.wireguard.link_setup import create_kernel_link
 from wesher.warden.dumps import HostLink
-from wesher.warden.host_networks import ALIAS
 from wesher.warden.options import Pinned
 
 pytestmark = pytest.mark.vm

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from privhelper.wireguard import KernelDevice
+from privhelper.wireguard_kernel import KernelDevice
 from tests.contract.device_contract import PINNED, Device
 from tests.contract.machine import NamespaceMachine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired

@@ -326,4 +326,4 @@ def remove_names(path: str, banner: bytes) -> None:
         return
 
     with open(path, "r+b") as file:
-        RetiredLines(file.fileno(), path, banner).remove()
+        RetiredLines(file.fileno(), banner).remove()

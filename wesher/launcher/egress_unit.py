@@ -13,6 +13,7 @@ import socket
 import sys
 
 from privhelper.access import commit
+from privhelper.keeper import Keeper
 from privhelper.netlink import Netlink, connect
 from wesher.common.config.options import SANDBOX_OFF
 from wesher.common.host import nftables as nft
@@ -22,7 +23,6 @@ from wesher.common.host.users import resolve_agent_user
 from wesher.common.output import messages
 from wesher.common.service.systemd import Service, read_command, read_service
 from wesher.common.wording.faults import Fault
-from wesher.launcher.firewall.keeper import keep_loaded
 from wesher.launcher.firewall.names import name_egress_table
 from wesher.launcher.sandbox.egress import Egress, add_sets, list_chains
 from wesher.launcher.sockets import store_socket, take_listen_fds, wait_for_barrier
@@ -64,7 +64,7 @@ def confine_agent(unit: str) -> bool:
     try:
         notifications = connect(NETLINK_NETFILTER, NFTABLES_GROUP)
         _report(manager, "watching the table")
-        keep_loaded(Netlink(owner), notifications, table, changes)
+        Keeper(Netlink(owner), notifications, table, changes).keep_until_readable([])
     finally:
         nft.delete_if_present(table, owner)  # systemd stops the agent first
     return False

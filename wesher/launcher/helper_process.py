@@ -1,4 +1,4 @@
-"""The last step of a start: exec the helper, with its file descriptors already open and a single capability."""
+"""The last step of a start: start the helper, and exec the warden with open file descriptors and no capability."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from typing import Final, NoReturn
 
 from privhelper.hosts import OLD_BANNER
 from privhelper.netlink import Netlink
-from privhelper.sandbox import NET_ADMIN, NoSandbox
+from privhelper.routing import ALIAS
+from privhelper.sandbox import NoSandbox
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, Contact, describe_value
@@ -30,15 +31,16 @@ from wesher.common.service.running_helper import RELOAD_ID, find_own_service, pu
 from wesher.launcher import reload, spawn
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import Firewall
+from wesher.launcher.helper_start import MAX_OPEN_FDS, start_helper
 from wesher.launcher.hosts_cleanup import RetiredLines
 from wesher.launcher.keys import NodeKeys
 from wesher.launcher.name_removals import open_removals
 from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import PreparedSandbox, prepare_sandbox
-from wesher.launcher.sandbox.profiles import HELPER_PROFILE
+from wesher.launcher.sandbox.profiles import WARDEN_PROFILE
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reopen_for_append
-from wesher.launcher.wireguard.access_names import name_set, name_table
+from wesher.launcher.wireguard.access_names import name_set
 from wesher.launcher.wireguard.access_table import empty_sets, open_access_table
 from wesher.launcher.wireguard.blocking import block_subnets, open_names_record, restore_blocks_and_open_record
 from wesher.launcher.wireguard.dhcp_links import read_dhcp_links
@@ -57,22 +59,20 @@ from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_
 from wesher.version import VERSION
 from wesher.warden.configuration import CONFIGURATION_FD, Configuration
 from wesher.warden.dumps import read_links
-from wesher.warden.host_networks import ALIAS
+from wesher.warden.hosts import identify
 from wesher.warden.log import Log
 from wesher.warden.options import Pinned
 from wesher.warden.resolvers import RESOLV_CONF
 from wesher.warden.service_manager import ServiceManager
 
-HELPER_MODULE: Final = "wesher.warden"
-
-MAX_OPEN_FDS: Final = 64  # the helper needs about twelve
+WARDEN_MODULE: Final = "wesher.warden"
 
 
 @dataclass(frozen=True, slots=True)
 class HelperConfig:
     """What `exec_helper` needs.
 
-    The helper serves either `agent_connection`, to the agent that the launcher started, or agents that connect to
+    The warden serves either `agent_connection`, to the agent that the launcher started, or agents that connect to
     `listener`. `has_successor` means that a service manager will start another helper after this one. `kept_open_fds`
     are merely held open. `cluster_port` and `port_contacts` are only known if the agent shares the helper's settings.
     `firewall` is what the launcher has loaded for `guard`.
@@ -106,8 +106,8 @@ class HelperConfig:
 
 
 def exec_helper(config: HelperConfig) -> NoReturn:
-    """Finish the setup, and replace this process with the helper. If that raises LaunchError, NoSandbox or OSError,
-    delete the kernel link and re-raise."""
+    """Finish the setup, start the helper, and replace this process with the warden. If that raises LaunchError,
+    NoSandbox or OSError, delete the kernel link and re-raise."""
     try:
         _set_up_and_exec(config)
     except (LaunchError, OSError, NoSandbox):
@@ -118,12 +118,12 @@ def exec_helper(config: HelperConfig) -> NoReturn:
 
 
 def _set_up_and_exec(config: HelperConfig) -> NoReturn:
-    """Update the blocking routes, the loop filter and the access rules, open everything that the helper needs, publish
-    its settings, drop privileges, and exec it."""
-    # Landlock must allow signals, or wireguard-go would not get its parent-death signal when the helper exits. The
-    # helper still can't send any itself, because seccomp forbids that.
-    prepared = prepare_sandbox(config.sandbox, HELPER_PROFILE, Grants(signals=True))
-    routing = open_rtnetlink()
+    """Update the blocking routes, the loop filter and the access rules, and start the helper. Then open everything that
+    the warden needs, publish its settings, drop privileges, and exec it."""
+    # Landlock must allow signals, or wireguard-go and the helper would not get their parent-death signal when the
+    # warden exits. The warden still can't send any itself, because seccomp forbids that.
+    prepared = prepare_sandbox(config.sandbox, WARDEN_PROFILE, Grants(signals=True))
+    routing = open_rtnetlink()  # later the helper's
     changes = subscribe_to_changes(routing)
 
     hosts_fd = config.hosts_fd if config.pinned.etc_hosts else None
@@ -138,26 +138,51 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     pinned_without_guests = replace(config.pinned, allow=Policy(config.pinned.allow, tuple(config.guests)).node_rules)
     netfilter = _update_access_rules(config, pinned_without_guests, inheritance)
 
-    # The helper configures WireGuard through wireguard-go's socket, or else through the kernel's netlink.
-    wireguard_fd = _get_fileno(config.link.uapi) if kernel_wireguard is None else kernel_wireguard.socket.detach()
-    optional_fds = {
+    reload_fds = {}
+    if config.has_successor and config.pinned.owners:  # rules and guests need an owner
+        reload_fds = reload.open_for_helper(find_own_service(), config.pinned.interface)
+
+    helpers_fds = {
+        "routing": routing.socket.fileno(),
+        "wireguard": _get_fileno(config.link.uapi if kernel_wireguard is None else kernel_wireguard.socket),
+        "hosts": hosts_fd,
         "netfilter": _get_fileno(netfilter),
-        "routing": routing.socket.detach(),
+        "rules": reload_fds.get("rules"),
+    }
+    helper = start_helper(
+        pinned_without_guests,
+        config.link,
+        inheritance.address,
+        config.firewall.keeper,
+        _select_open(helpers_fds),
+        config.user,
+        config.sandbox,
+    )
+
+    wardens_fds = {
+        **helper.fds,
+        "routing": open_rtnetlink().socket.detach(),
         "changes": changes.detach(),
-        "wireguard": wireguard_fd,
         "agent": _get_fileno(config.agent_connection),
         "listener": _get_fileno(config.listener),
-        **_open_helper_files(config, hosts_fd, blocked_fd),
+        **_open_wardens_files(config, blocked_fd, has_hosts_file=hosts_fd is not None),
+        **reload_fds,
     }
-    named_fds = {name: fd for name, fd in optional_fds.items() if fd is not None}
-    if config.has_successor and config.pinned.owners:  # rules and guests need an owner
-        named_fds |= reload.open_for_helper(find_own_service(), config.pinned.interface)
+    named_fds = _select_open(wardens_fds)
 
     environment = build_main_environment(config.log_fd)
     configuration = _build_configuration(
-        config, pinned_without_guests, inheritance, prepared, named_fds, is_journal=JOURNAL in environment
+        config,
+        pinned_without_guests,
+        inheritance,
+        prepared,
+        named_fds,
+        helper_pid=helper.pid,
+        helper_port=routing.port,
+        hosts_fd=hosts_fd,
+        is_journal=JOURNAL in environment,
     )
-    _install_helper_fds(config, configuration, prepared, named_fds)
+    _install_wardens_fds(config, configuration, prepared, named_fds)
 
     hosts_file = config.pinned.hosts_file if hosts_fd is not None else None
     settings = _collect_settings(config)
@@ -166,11 +191,11 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     publish_settings(config.pinned.interface, settings, hosts_file)
 
     spawn.block_signals()
-    config.user.assume([NET_ADMIN])
+    config.user.assume()
     if config.sandbox != SANDBOX_OFF:
         set_resource_limits(MAX_OPEN_FDS)
-    # The helper ignores its argument, which only shows in ps(1) which mesh the process belongs to.
-    exec_python_module(HELPER_MODULE, environment, f"--interface={config.pinned.interface}")
+    # The warden ignores its argument, which only shows in ps(1) which mesh the process belongs to.
+    exec_python_module(WARDEN_MODULE, environment, f"--interface={config.pinned.interface}")
 
 
 def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: int | None) -> int | None:
@@ -195,7 +220,7 @@ def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: i
     # The Go wesher's lines in the hosts file don't name their mesh. So remove them only if ours is the only mesh.
     has_other_mesh = any(link.alias == ALIAS and link.index != config.link.index for link in read_links(routing))
     if hosts_fd is not None and not has_other_mesh:
-        _remove_go_wesher_names(hosts_fd, pinned.hosts_file)
+        _remove_go_wesher_names(hosts_fd)
     return blocked_fd
 
 
@@ -221,22 +246,20 @@ def _update_access_rules(
     return netfilter
 
 
-def _open_helper_files(config: HelperConfig, hosts_fd: int | None, blocked_fd: int | None) -> dict[str, int | None]:
-    """Return the file descriptor of each of the helper's files, by its name in the helper's configuration. None means
-    that the helper won't get that file.
+def _open_wardens_files(config: HelperConfig, blocked_fd: int | None, *, has_hosts_file: bool) -> dict[str, int | None]:
+    """Return the file descriptor of each of the warden's files, by its name in the warden's configuration. None means
+    that the warden won't get that file.
 
-    `hosts_fd` is the hosts file, and `blocked_fd` the record of blocked addresses. The files that are only useful with
-    a hosts file are opened here.
+    `blocked_fd` is the record of blocked addresses. The files that are only useful with a hosts file are opened here.
     """
     watch_fd = removals_fd = names_fd = None
-    if hosts_fd is not None:
+    if has_hosts_file:
         watch_fd = _watch_hosts_file(config.pinned.hosts_file)
         removals_fd = open_removals(config.pinned.interface)
         if blocked_fd is not None:  # `open_names_record` requires this
             names_fd = open_names_record(config.pinned, config.key_dir, config.user)
 
     return {
-        "hosts": hosts_fd,
         "hosts watch": watch_fd,
         "removals": removals_fd,
         "revoked": config.node_keys.revoked_fd,
@@ -247,7 +270,7 @@ def _open_helper_files(config: HelperConfig, hosts_fd: int | None, blocked_fd: i
 
 
 def _open_resolv_conf() -> dict[str, int]:
-    """Return the file descriptors by which the helper follows the host's resolvers, or none without that file."""
+    """Return the file descriptors by which the warden follows the host's resolvers, or none without that file."""
     try:
         return {
             "resolv.conf watch": watch_file(RESOLV_CONF, IN_CLOSE_WRITE | IN_ATTRIB),
@@ -264,10 +287,13 @@ def _build_configuration(
     prepared: PreparedSandbox,
     named_fds: Mapping[str, int],
     *,
+    helper_pid: int,
+    helper_port: int,
+    hosts_fd: int | None,
     is_journal: bool,
 ) -> Configuration:
-    """Return what the helper reads when it starts. File descriptors appear with the numbers that `_install_helper_fds`
-    will give them."""
+    """Return what the warden reads when it starts. File descriptors appear with the numbers that
+    `_install_wardens_fds` will give them."""
     # The configuration's own descriptor is followed by the `named_fds`, in their order, and then by the sandbox's.
     first_named_fd = CONFIGURATION_FD + 1
     first_sandbox_fd = first_named_fd + len(named_fds)
@@ -279,7 +305,7 @@ def _build_configuration(
         config.link,
         config.node_keys.private_gossip_key,
         config.firewall.egress,
-        has_hosts_file="hosts" in named_fds,
+        has_hosts_file=hosts_fd is not None,
         guests=config.guests,
     )
     patterns = Policy(pinned_without_guests.allow).node_patterns
@@ -291,7 +317,9 @@ def _build_configuration(
         link=config.link.index,
         keeps_link=config.link.keep,
         public_key=config.link.public_key,
-        family=config.link.family,
+        helper_pid=helper_pid,
+        helper_port=helper_port,
+        hosts_identity=None if hosts_fd is None else identify(os.fstat(hosts_fd)),
         resolvers=resolvers,
         host_name=host_name,
         link_address=inheritance.address,
@@ -305,7 +333,6 @@ def _build_configuration(
         linger=config.linger,
         has_successor=config.has_successor,
         children=len(config.child_pids),
-        access_table=name_table(config.pinned.interface),
         access_sets={pattern: name_set(pinned_without_guests, pattern) for pattern in patterns},
         log=log,
         sandbox=prepared.to_sandbox(first_sandbox_fd),
@@ -314,18 +341,15 @@ def _build_configuration(
     )
 
 
-def _install_helper_fds(
+def _install_wardens_fds(
     config: HelperConfig, configuration: Configuration, prepared: PreparedSandbox, named_fds: Mapping[str, int]
 ) -> None:
-    """Renumber this process's file descriptors as the helper expects them, and close all others."""
-    # Logging must never block the helper. If the terminal is paused or the reader is slow, lines are dropped.
+    """Renumber this process's file descriptors as the warden expects them, and close all others."""
+    # Logging must never block the warden. If the terminal is paused or the reader is slow, lines are dropped.
     log_fd = reopen_for_append(config.log_fd, os.O_NONBLOCK)
-    configuration_fd = make_memfd("wesher-helper", encode_configuration(configuration))
+    configuration_fd = make_memfd("wesher-warden", encode_configuration(configuration))
     standard_streams = [open_dev_null(), open_dev_null(), log_fd]
-    kept_open_fds = list(config.kept_open_fds)
-    if config.firewall.lifeline is not None:
-        kept_open_fds.append(config.firewall.lifeline)
-    install_fds([*standard_streams, configuration_fd, *named_fds.values(), *prepared.list_fds(), *kept_open_fds])
+    install_fds([*standard_streams, configuration_fd, *named_fds.values(), *prepared.list_fds(), *config.kept_open_fds])
 
 
 def _watch_hosts_file(path: str) -> int | None:
@@ -338,12 +362,12 @@ def _watch_hosts_file(path: str) -> int | None:
         return None
 
 
-def _remove_go_wesher_names(hosts_fd: int, path: str) -> None:
+def _remove_go_wesher_names(hosts_fd: int) -> None:
     """Remove the lines of the Go wesher 0.2 from the hosts file. They name no interface, so only call this if the host
     has no other mesh that they could belong to."""
     with suppress(OSError):  # the agent reports a hosts file that can't be written
         if OLD_BANNER in os.pread(hosts_fd, os.fstat(hosts_fd).st_size, 0):
-            RetiredLines(hosts_fd, path, OLD_BANNER).remove()
+            RetiredLines(hosts_fd, OLD_BANNER).remove()
 
 
 def encode_greeting(
@@ -355,7 +379,7 @@ def encode_greeting(
     has_hosts_file: bool,
     guests: tuple[GuestAddress, ...] = (),
 ) -> bytes:
-    """Return what the helper tells each agent (`PinnedPolicy` in agent/helper/client.py)."""
+    """Return what the warden tells each agent (`PinnedPolicy` in agent/helper/client.py)."""
     destinations = () if egress is None else egress.destinations
     state = {
         "backend": link.backend,
@@ -372,7 +396,7 @@ def encode_greeting(
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Return the JSON that the helper reads with `Configuration.from_json`."""
+    """Return the JSON that the warden reads with `Configuration.from_json`."""
     values = asdict(configuration)
     for name in ("inherited", "inherited_ips"):  # their keys are bytes, which can't be the keys of a JSON object
         values[name] = list(values[name].items())
@@ -464,3 +488,7 @@ def build_main_environment(log_fd: int) -> dict[str, str]:
 
 def _get_fileno(opened: socket.socket | None) -> int | None:
     return None if opened is None else opened.fileno()
+
+
+def _select_open(fds: Mapping[str, int | None]) -> dict[str, int]:
+    return {name: fd for name, fd in fds.items() if fd is not None}

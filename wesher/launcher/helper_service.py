@@ -117,9 +117,9 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
         guard = Guard(pinned, arguments.routes, arguments.forward_from, arguments.guests, agent_uid)
         if has_service_manager:  # wesher-egress.service confines the agent
             manager = ServiceManager(os.environ)
-            firewall = load_firewall(guard, None, user, arguments.sandbox, manager=manager, stored=netfilter)
+            firewall = load_firewall(guard, None, manager=manager, stored=netfilter)
         else:
-            firewall = load_firewall(guard, _choose_egress(arguments, agent, user), user, arguments.sandbox)
+            firewall = load_firewall(guard, _choose_egress(arguments, agent, user))
         spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
 
     if wireguard is None:  # no link could be reused

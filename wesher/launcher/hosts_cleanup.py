@@ -26,11 +26,11 @@ class RetiredLines(HostsFile):
     def remove(self) -> None:
         """Disable all the lines, and cut them out if that is safe. Raises OSError."""
         self.write({}, at_exit=True)
-        if not self._disabled_line.search(self._read()) or not self._take_lease():
+        if not self._disabled_line.search(self.read()) or not self._take_lease():
             return
 
         try:
-            content = self._read()
+            content = self.read()
             first_line = self._disabled_line.search(content)
             if first_line is None:
                 return

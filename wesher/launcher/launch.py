@@ -1,13 +1,13 @@
-"""Start wesher's processes. The launcher runs as root, prepares everything, and finally execs the helper.
+"""Start wesher's processes. The launcher runs as root, prepares everything, and finally execs the warden.
 
     process         user          file descriptors from 3 up
     log process     helper's      what it merely holds open: a pipe (`kill_when_pipe_closes`)
-    keeper          helper's      its configuration, its netfilter sockets, its sandbox (firewall/keeper.py)
     wireguard-go    helper's      the TUN link and the UAPI listener; not started with the kernel's WireGuard
-    agent           agent's       its connection to the helper, its configuration, its sockets, its sandbox
+    agent           agent's       its connection to the warden, its configuration, its sockets, its sandbox
     helper          helper's      its configuration, which lists the rest
+    warden          helper's      the same
 
-The other processes are forked without a controlling terminal, so the helper becomes their parent. Each one execs,
+The other processes are forked without a controlling terminal, so the warden becomes their parent. Each one execs,
 which leaves nothing of the launcher's memory in it.
 
 The agent's configuration holds the cluster key, so it is only ever passed in a memfd. Only the log process has the
@@ -140,7 +140,7 @@ def launch(plan: LaunchPlan) -> NoReturn:
         agent_uid = None if plan.agent_user == plan.helper_user else plan.agent_user.uid
         routes = [route.network for route in config.routes]
         guard = Guard(plan.pinned, routes, plan.forward_from, plan.guests, agent_uid)
-        firewall = load_firewall(guard, _choose_egress(plan), plan.helper_user, config.sandbox)
+        firewall = load_firewall(guard, _choose_egress(plan))
 
         agents_end, helpers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         refuse_passed_fds(helpers_end)

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from privhelper.routing import ALIAS
 from privhelper.sandbox import NoSandbox
 from wesher.common.wording.faults import Fault
 from wesher.launcher.spawn import LaunchError
@@ -19,7 +20,7 @@ from wesher.launcher.wireguard import overlay_check, wireguard_go
 from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
 from wesher.launcher.wireguard.dhcp_links import read_dhcp_links
 from wesher.launcher.wireguard.link import is_stale_go_link
-from wesher.warden.host_networks import ALIAS, read_networks, surroundings
+from wesher.warden.host_networks import read_networks, surroundings
 from wesher.warden.options import Pinned
 
 EXIT_TIMEOUT_S: Final = 5.0  # for the wireguard-go of an earlier run to exit

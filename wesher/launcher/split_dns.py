@@ -17,13 +17,13 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 from privhelper.bounds import Address
+from privhelper.routing import ALIAS
 from wesher.common.config.names import PLACEHOLDER_PREFIX, SplitDomain
 from wesher.common.config.settings import Settings
 from wesher.common.host.files import read_text
 from wesher.common.host.programs import run_program
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
-from wesher.warden.host_networks import ALIAS
 from wesher.warden.rules import covers
 
 GLOBAL: Final = 0

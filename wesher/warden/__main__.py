@@ -1,4 +1,4 @@
-"""The helper's entry point, `python -m privhelper`.
+"""The warden's entry point, `python -m wesher.warden`.
 
 It picks up the file descriptors that the launcher has opened, enters the sandbox, and serves agents until it is time to
 exit. Then it either takes everything down or leaves it running for the next helper. Any error is logged and results in
@@ -12,13 +12,14 @@ import traceback
 from contextlib import suppress
 from typing import Final, NoReturn
 
-from privhelper.hosts import HostsFile, make_banner
+from privhelper.hosts import make_banner
 from privhelper.netlink import Netlink
-from privhelper.sandbox import NET_ADMIN, NoSandbox, drop_privileges
-from privhelper.wireguard import Device, KernelDevice, UserspaceDevice
+from privhelper.sandbox import NoSandbox, drop_privileges
 from wesher.warden import owner
 from wesher.warden.configuration import CONFIGURATION_FD, Configuration
+from wesher.warden.helper_client import AccessSets, Device, Helper, HelperGone, RemoteHostsFile, RemoteRouting
 from wesher.warden.host_networks import Host
+from wesher.warden.hosts import ManagedHosts
 from wesher.warden.lifetime import Lifetime, TunnelsLost
 from wesher.warden.log import Log
 from wesher.warden.mesh import Mesh, try_all
@@ -31,7 +32,7 @@ from wesher.warden.server import Server, catch_signals
 from wesher.warden.service_manager import ServiceManager
 
 CHILDREN_TIMEOUT_S: Final = 1.0
-"""How long the helper waits for the agent and wireguard-go to exit, and then again for the log process."""
+"""How long we wait for the agent and wireguard-go to exit, then for the helper, and then for the log process."""
 
 RESTART_STATUS: Final = 75
 """The exit status that makes systemd start the next helper at once, without waiting for an agent to connect. A handover
@@ -44,32 +45,47 @@ needs it in two cases:
 
 
 def main() -> NoReturn:
-    """Run the helper, wait for its child processes, and exit."""
+    """Run the warden, wait for its child processes, and exit."""
     with os.fdopen(CONFIGURATION_FD, "rb") as file:
         config = Configuration.from_json(file.read())
     log = config.log
+    helper = Helper(socket.socket(fileno=config.descriptors["helper"]))
 
     status = 1
     try:
-        server = _build_server(config)
-        _enter_sandbox(config)
+        server = _build_server(config, helper)
+        _enter_sandbox(config, helper)
         status = _serve(server)
     except NoSandbox as error:
         log.error(str(error))
+    except HelperGone:  # nothing can be undone without it, so all stays as it is, as if we had been killed
+        log.error(_describe_helpers_exit(config))
     except Exception:
         log.error(f"stopping: {traceback.format_exc()}")
 
     # The launcher has become this process by exec, so any processes that it started are our children. A service manager
     # kills them as soon as we exit, so give them time to finish.
-    child_count = config.children  # counts the agent and wireguard-go, but not the log process
-    if child_count > 0:
-        _wait_for_children(child_count, log)
+    _wait_for_children(config.children, log)  # the agent and wireguard-go
+    helper.socket.close()  # the next launcher must not find the helper still owning the nftables tables
+    _wait_for_children(1, log, config.helper_pid)
+    if config.children > 0:
         os.close(2)  # stderr leads to the log process, which exits when its last writer is gone
-        _wait_for_children(1, log)  # the log process
+        _wait_for_children(1, log)
     os._exit(status)  # not sys.exit: exit handlers could delay the exit or change the status
 
 
-def _build_server(config: Configuration) -> Server:
+def _describe_helpers_exit(config: Configuration) -> str:
+    """Reap the helper, which has closed its socket, and return the line for the log."""
+    _, status = os.waitpid(config.helper_pid, 0)
+    last_words = os.read(config.descriptors["helper's errors"], 1 << 16).decode(errors="replace")
+    if last_words:
+        return f"stopping, because the privileged process has failed: {last_words}"
+    if os.WIFSIGNALED(status):
+        return f"stopping, because the privileged process was killed by signal {os.WTERMSIG(status)}"
+    return "stopping, because the privileged process has exited"
+
+
+def _build_server(config: Configuration, helper: Helper) -> Server:
     """Build the server from the inherited file descriptors and catch its signals, but send and receive nothing."""
     fds = config.descriptors
     if config.pinned.owners:
@@ -83,8 +99,9 @@ def _build_server(config: Configuration) -> Server:
 
     # Only a helper that listens for agents keeps the tunnels up for a while (`linger`) after one has disconnected.
     linger = config.linger if "listener" in fds else None
+    lifeline = _wrap_socket(fds.get("wireguard-go lifeline"))
     return Server(
-        mesh=_build_mesh(config),
+        mesh=_build_mesh(config, helper, lifeline),
         lifetime=Lifetime(time.monotonic(), linger, has_successor=config.has_successor),
         manager=ServiceManager(os.environ),
         signals=catch_signals(),
@@ -96,6 +113,8 @@ def _build_server(config: Configuration) -> Server:
         removals=fds.get("removals"),
         resolv_conf_watch=fds.get("resolv.conf watch"),
         reloader=reloader,
+        helper=helper,
+        wireguard_go_lifeline=lifeline,
     )
 
 
@@ -103,23 +122,19 @@ def _wrap_socket(fd: int | None) -> socket.socket | None:
     return None if fd is None else socket.socket(fileno=fd)
 
 
-def _build_mesh(config: Configuration) -> Mesh:
+def _build_mesh(config: Configuration, helper: Helper, wireguard_go_lifeline: socket.socket | None) -> Mesh:
     """Build the mesh from the inherited file descriptors, and from what the previous helper has left."""
     pinned = config.pinned
     fds = config.descriptors
     now = time.monotonic()
-    routing = Netlink(socket.socket(fileno=fds["routing"]))
+    netlink = Netlink(socket.socket(fileno=fds["routing"]))
 
     hosts = None
-    if "hosts" in fds:
-        hosts = HostsFile(fds["hosts"], pinned.hosts_file, make_banner(pinned.interface), config.host_name)
-
-    access = None
-    if pinned.allow:
-        from privhelper.access import AccessSets  # noqa: PLC0415 - other helpers don't need it
-
-        netfilter = Netlink(socket.socket(fileno=fds["netfilter"]))
-        access = AccessSets(netfilter, config.access_table, config.access_sets)
+    if config.hosts_identity is not None:
+        banner = make_banner(pinned.interface)
+        hosts = ManagedHosts(
+            RemoteHostsFile(helper), pinned.hosts_file, config.hosts_identity, banner, config.host_name
+        )
 
     # Without root, one user may run both of us, and their other programs must not share the agent's exemptions.
     agent_uid = None if config.agent_uid == os.getuid() else config.agent_uid
@@ -130,8 +145,9 @@ def _build_mesh(config: Configuration) -> Mesh:
         greeting=config.greeting,
         clock=time.monotonic,
         host=Host(
-            routing,
+            netlink,
             socket.socket(fileno=fds["changes"]),
+            config.helper_port,
             pinned,
             config.link,
             config.resolvers,
@@ -139,10 +155,16 @@ def _build_mesh(config: Configuration) -> Mesh:
             config.dhcp_links,
         ),
         routes=Routes(
-            routing, pinned, config.link, config.link_address, keeps_link=config.keeps_link, agent_uid=agent_uid
+            netlink,
+            pinned,
+            config.link,
+            config.link_address,
+            keeps_link=config.keeps_link,
+            agent_uid=agent_uid,
+            routing=RemoteRouting(helper),
         ),
-        device=_build_device(config),
-        access=access,
+        device=Device(helper, pinned.wireguard_port, wireguard_go_lifeline),
+        access=AccessSets(helper, config.access_sets) if pinned.allow else None,
         names=Names(pinned, hosts, Record(fds.get("names"), NAMES_LINE_BYTES, config.log.warning)),
         revoked=RevokedKeys(config.revoked, fds.get("revoked")),
         record=Record(fds.get("blocked"), BLOCKED_LINE_BYTES, config.log.warning),
@@ -155,25 +177,19 @@ def _build_mesh(config: Configuration) -> Mesh:
     )
 
 
-def _build_device(config: Configuration) -> Device:
-    connection = socket.socket(fileno=config.descriptors["wireguard"])
-    if config.family == 0:  # wireguard-go has no generic netlink family
-        return UserspaceDevice(connection, config.pinned)
-    return KernelDevice(Netlink(connection), config.family, config.link, config.pinned, config.public_key)
-
-
-def _enter_sandbox(config: Configuration) -> None:
-    """Keep only CAP_NET_ADMIN, restrict files and system calls, and warn about missing layers. Raises NoSandbox."""
-    drop_privileges([NET_ADMIN])
-    files_warning = config.sandbox.restrict_files()
-    calls_warning = config.sandbox.restrict_calls()
-    for warning in (config.remark, files_warning, calls_warning):
+def _enter_sandbox(config: Configuration, helper: Helper) -> None:
+    """Rule out any capability, restrict files and system calls, and wait until the helper has entered its sandbox too.
+    Warn once about each missing layer. Raises NoSandbox or HelperGone."""
+    drop_privileges()  # the launcher has left us none, but in a container, uid 0 gets them back at exec
+    own_warnings = [config.remark, config.sandbox.restrict_files(), config.sandbox.restrict_calls()]
+    for warning in dict.fromkeys([*own_warnings, *helper.wait_until_ready()]):
         if warning:
             config.log.warning(warning)
 
 
 def _serve(server: Server) -> int:
-    """Serve agents, then take everything down or leave it for the next helper. Return the exit status."""
+    """Serve agents, then take everything down or leave it for the next helper. Return the exit status. Raises
+    HelperGone."""
     run_status = 1  # unless `run` returns normally
     hands_over = False  # whether the tunnels stay up for the next helper
     try:
@@ -182,12 +198,16 @@ def _serve(server: Server) -> int:
         reason = f"stopping after a protocol violation: {violation}"
     except TunnelsLost as error:
         reason = f"stopping: {error}"
+    except HelperGone:
+        raise
+    except Exception:
+        reason = f"stopping: {traceback.format_exc()}"
     else:
         reason = server.lifetime.reason
         run_status = server.lifetime.status
         hands_over = server.lifetime.hands_over
-    finally:  # clean up even after an unexpected error, and before anything is logged
-        cleanup_error = _clean_up(server.mesh, server.lifetime, hands_over=hands_over)
+
+    cleanup_error = _clean_up(server.mesh, server.lifetime, hands_over=hands_over)  # before anything is logged
 
     has_failed = bool(cleanup_error) or run_status != 0
     _log_exit(server.log, reason, cleanup_error, is_error=has_failed)
@@ -234,17 +254,19 @@ def _clean_up(mesh: Mesh, lifetime: Lifetime, *, hands_over: bool) -> str | None
     return None
 
 
-def _wait_for_children(count: int, log: Log) -> None:
-    """Wait up to CHILDREN_TIMEOUT_S for `count` children to exit by themselves, and log any killed by a signal."""
+def _wait_for_children(count: int, log: Log, wanted_pid: int = -1) -> None:
+    """Wait up to CHILDREN_TIMEOUT_S for `count` children to exit by themselves, and log any killed by a signal. With
+    `wanted_pid`, only that child counts."""
     deadline = time.monotonic() + CHILDREN_TIMEOUT_S
     with suppress(ChildProcessError):  # none is left
         while count and time.monotonic() < deadline:
-            pid, status = os.waitpid(-1, os.WNOHANG)
+            pid, status = os.waitpid(wanted_pid, os.WNOHANG)
             if pid:
                 count -= 1
                 if os.WIFSIGNALED(status):
                     log.warning(f"process {pid} was killed by signal {os.WTERMSIG(status)}")
-            time.sleep(0.01)
+            else:
+                time.sleep(0.002)
 
 
 main()

@@ -12,7 +12,7 @@ from ipaddress import ip_address, ip_network
 from typing import Final, NamedTuple
 
 from privhelper import rtnetlink as rt
-from privhelper.bounds import Address, Network
+from privhelper.bounds import LOCAL_TABLE, MAIN_TABLE, SUBNET_TABLE, Address, Network
 from privhelper.netlink import (
     FAMILY,
     MAX_DATAGRAM,
@@ -23,18 +23,15 @@ from privhelper.netlink import (
     messages,
     unpack_int,
 )
+from privhelper.routing import ALIAS, SUBNET_TUNNEL_METRIC
 from wesher.warden import dumps
 from wesher.warden.addressing import fnv1a_128
 from wesher.warden.options import Pinned
 from wesher.warden.resolvers import is_replaced, read_resolvers
 from wesher.warden.rules import PeerVerdict, Surroundings
 
-# How instances of wesher recognise what they have made (routes.py).
-ALIAS: Final = "wesher"  # the alias of all our links
-SUBNET_METRIC: Final = 4240  # our routes to subnets have a higher metric than this
+SUBNET_METRIC: Final = SUBNET_TUNNEL_METRIC - 1  # our routes to subnets have a higher metric than this
 _INSTANCE_PREFIX: Final = 0x7765_0000  # "we" in the upper half of an instance number
-
-SUBNET_TABLE: Final = 5788  # the routing table of subnet_rules.py, which all instances share
 
 _GUESTS_LINK: Final = "wesher-guests"
 _VIRTUAL_PORTS: Final = ("veth", "tun", "dummy")  # the kinds of link that lead to containers and virtual machines
@@ -80,7 +77,7 @@ class HostRoute:
     gateways: tuple[Address, ...]
     instance: int  # for a blocking route (routes.py), the instance that made it; otherwise 0
     metric: int = 0
-    table: int = rt.MAIN_TABLE
+    table: int = MAIN_TABLE
     source: Address | None = None  # the one that it gives new connections, if it names one
 
     @property
@@ -136,7 +133,7 @@ def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRout
     route = attributes(body, rt.ROUTE.size)
     table = unpack_int(route[rt.RTA_TABLE])
     is_in_own_table = table == SUBNET_TABLE
-    if not is_in_own_table and table not in (rt.MAIN_TABLE, rt.LOCAL_TABLE):
+    if not is_in_own_table and table not in (MAIN_TABLE, LOCAL_TABLE):
         return None
 
     destination = rt.packed_destination(family, route)
@@ -420,11 +417,12 @@ def find_local_networks(host: HostNetworks, subnets: Collection[Network], wesher
 
 @dataclass(eq=False, slots=True)
 class Host:
-    """The view of this host from the link with the ifindex `link`. `notifications` is a netlink socket bound to GROUPS.
-    Methods raise OSError."""
+    """The view of this host from the link with the ifindex `link`. `notifications` is a netlink socket bound to GROUPS,
+    and `own_port` is the port of the socket through which our routes are changed. Methods raise OSError."""
 
     routing: Netlink
     notifications: socket.socket
+    own_port: int
     pinned: Pinned
     link: int
     resolvers: Collection[Address] = ()  # at our start
@@ -503,7 +501,7 @@ class Host:
     def _is_relevant_change(self, message: NetlinkMessage) -> bool:
         if message.kind not in (rt.NEW_ROUTE, rt.DELETE_ROUTE):
             return True
-        if message.port == self.routing.port:  # we have made this change
+        if message.port == self.own_port:  # we have made this change
             return False
         return relevant_route(message.body, self.pinned.overlay_net, self.link) is not None
 

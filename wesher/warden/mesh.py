@@ -23,7 +23,7 @@ address and its name outlive their peer.
 Until `take_down`, these invariants hold between any two requests or checks, even if one has failed:
 
     1. Every peer that a helper has given to WireGuard, and not removed, is in `peers` or in `unconfirmed`. Only a
-       failed batch of changes to wireguard-go can break this, and the helper then exits (wireguard.py).
+       failed batch of changes to wireguard-go can break this, and the helper then exits (helper_client.py).
     2. No key is in both. An address can be, because only accepted peers are dropped to make way for a new one.
     3. Every key in `inherited_ips` is in `unconfirmed`.
     4. Every key in `_endpoints` is in `peers` or in `unconfirmed`.
@@ -35,7 +35,7 @@ disk, `record` has `blocked` as of the last successful `save`, and `confirm_by` 
 """
 
 import errno
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -51,9 +51,7 @@ from wesher.warden.protocol import LEARNED, Op, Peer, Topic, Violation
 from wesher.warden.rules import PeerVerdict, Surroundings
 
 if TYPE_CHECKING:  # not at run time, so that this module imports nothing that does I/O
-    from privhelper.access import AccessSets
-    from privhelper.netlink import Change
-    from privhelper.wireguard import Device
+    from wesher.warden.helper_client import AccessSets, Device
     from wesher.warden.host_networks import Host
     from wesher.warden.record import Record, RevokedKeys
     from wesher.warden.routes import Routes
@@ -72,12 +70,11 @@ an inherited peer forever by getting one helper after another killed."""
 
 @dataclass(frozen=True, slots=True)
 class NewRules:
-    """Access rules from root (reload.py), with the nftables transactions that put them in force."""
+    """Access rules from root (reload.py). The helper reads their nftables transactions from the same file."""
 
     allow: tuple[AccessRule, ...]
     sets: Mapping[str, str]  # the name of the set for each of their patterns
-    preparation: "Sequence[Sequence[Change]]"  # adds the sets and chains that they need, which no rule uses yet
-    switch: "Sequence[Change]"
+    checksum: int  # of that file
     greeting: bytes = field(repr=False)
     aliases: tuple[Alias, ...] = ()
 
@@ -278,11 +275,11 @@ class Mesh:
 
         pinned = replace(self.pinned, allow=new.allow, aliases=new.aliases)
         if self.access is not None:
-            self.access.prepare(new.sets, new.preparation)
+            self.access.prepare(new.sets, new.checksum)
             old_patterns = {rule.pattern for rule in self.pinned.allow}
             for peer in self.peers.by_key.values():
                 self.access.grant(peer.overlay_addr, rules.list_access_patterns(pinned, peer) - old_patterns)
-            self.access.switch(new.sets, new.switch)
+            self.access.switch(new.sets, new.checksum)
 
         self.pinned = pinned
         self.greeting = new.greeting

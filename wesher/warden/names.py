@@ -31,7 +31,7 @@ from enum import StrEnum, auto
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from wesher.warden import rules
 from wesher.warden.options import Alias, Pinned
 from wesher.warden.owner import get_token_prefix_length, list_revocable_keys
@@ -39,7 +39,7 @@ from wesher.warden.protocol import NAME, Peer
 from wesher.warden.rules import HostsVerdict
 
 if TYPE_CHECKING:  # not at run time, so that this module imports nothing that does I/O
-    from privhelper.hosts import HostsFile
+    from wesher.warden.hosts import ManagedHosts
     from wesher.warden.record import Record
 
 
@@ -73,7 +73,7 @@ class Names:
     """At most one name for each address that has or had a tunnel. `hosts` is None if there is no file to write, and
     the names then only reserve their addresses."""
 
-    def __init__(self, pinned: Pinned, hosts: "HostsFile | None", record: "Record") -> None:
+    def __init__(self, pinned: Pinned, hosts: "ManagedHosts | None", record: "Record") -> None:
         self.hosts = hosts
         self.entries: dict[Address, Entry] = {}
         self.report = b""  # for Topic.NAMES
@@ -269,7 +269,7 @@ class Names:
 
         # While this node has no address, its own aliases must not fall through to the DNS either.
         own_name = self._pinned.node_name.lower()
-        nodes[own_name] = own_address or rules.LOOPBACK
+        nodes[own_name] = own_address or LOOPBACK
         if own_address is not None and rules.judge_host_name(own_name) is HostsVerdict.ACCEPTED:
             acceptable.append(own_name)
 

@@ -4,17 +4,16 @@ Root writes them to a file that we have inherited read-only, empties the *receip
 part in this: it can write neither file, and a signal is handled before any request.
 
 The rules come as nftables transactions, which root has compiled with the launcher's code (wesher/launcher/reload.py).
-We commit them because our socket owns the table, and because only we know the verified name of each peer.
+The helper reads those from the file itself. We tell it when, because only we know the verified name of each peer.
 """
 
 import errno
 import json
 import os
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from privhelper.netlink import Change
+from privhelper.access import compute_checksum
 from wesher.warden.log import Log
 from wesher.warden.mesh import Mesh, NewRules
 from wesher.warden.options import read_access_rule, read_alias
@@ -55,14 +54,9 @@ def _decode(text: bytes, greeting: bytes) -> NewRules:
         return NewRules(
             allow=tuple(read_access_rule(*rule) for rule in values["allow"]),
             sets=dict(values["sets"]),
-            preparation=[_decode_transaction(changes) for changes in values["preparation"]],
-            switch=_decode_transaction(values["switch"]),
+            checksum=compute_checksum(text),
             greeting=json.dumps(json.loads(greeting) | values["greeting"]).encode("ascii"),
             aliases=tuple(read_alias(*alias) for alias in values["aliases"]),
         )
     except (KeyError, TypeError, ValueError):
         raise OSError(errno.EBADMSG, "their file is malformed") from None
-
-
-def _decode_transaction(changes: Iterable[tuple[int, str, int]]) -> list[Change]:
-    return [Change(kind, bytes.fromhex(body), flags) for kind, body, flags in changes]

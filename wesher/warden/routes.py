@@ -1,16 +1,9 @@
-"""Every change that the helper makes through rtnetlink: the link, its address, our routes and our routing rules.
+"""Which address, routes and routing rules the link gets, and in what order. privhelper/routing.py makes the changes.
 
 This is what makes the mesh fail closed. Every address with a tunnel has two routes: the *tunnel route* to the link, and
 behind it an `unreachable` *blocking route*. If the tunnel goes away, packets for the address are dropped instead of
 being sent unencrypted, and we call the address *blocked*. The blocking route isn't tied to a link, so it survives when
-the link is deleted or the helper is killed. Its attributes are chosen as follows:
-
-    metric      The kernel takes the route with the lowest metric, and the first among equals. In IPv4, both routes
-                have 0. In IPv6, the tunnel route has 1 and the blocking route 2. Other programs use higher metrics,
-                except for ConnMan's routes to single nameservers, which have 0 and 1
-    protocol    "kernel", because systemd-networkd deletes routes of any other protocol that it didn't create
-    scope       "global", so that the kernel still accepts the address as a gateway
-    ssthresh    marks which instance of wesher made the route. No packet takes the route, so it has no other effect
+the link is deleted or wesher is killed.
 
 A relayed packet travels through two tunnels, and at full size would be fragmented in between. So the tunnel route of a
 relayed peer has a smaller MTU, which open connections follow at once, and a matching MSS, which tells the other end.
@@ -21,34 +14,32 @@ it would be without the subnet, for the answers to hosts that call from outside 
 
 Another VPN may keep its routes in a table of its own, which the kernel consults before the main table. Our *routing
 rule* comes earlier still: for overlay addresses, the main table's host routes decide first, and the other VPN keeps the
-rest. Our rules stay as long as the blocking routes do, and their `suppress_ifgroup` marks which instance made them.
+rest. Our rules stay as long as the blocking routes do.
 
 The kernel's rule for the host's own addresses normally comes first, but Cilium moves it to priority 100, and ifupdown2
 to 32765 once there is a VRF. So our first rules repeat it, for the overlay net and the accepted subnets.
 """
 
-import errno
 from collections.abc import Collection, Container, Iterable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from privhelper import rtnetlink as rt
-from privhelper.bounds import Address, Network
-from privhelper.netlink import APPEND, CREATE, FAMILY, REPLACE, Netlink, attribute, attributes, nested, u32, unpack_int
+from privhelper.bounds import LAST_STEP, MAIN_TABLE, OVERLAY_PRIORITIES, Address, Network
+from privhelper.netlink import Netlink, attributes, unpack_int
+from privhelper.protocol import AddressAction, Route, RouteAction, Rule, RulesAction, Sizes
+from privhelper.routing import ALIAS, TUNNEL_METRIC, Routing, has_mark
 from wesher.warden import dumps, subnet_rules
-from wesher.warden.host_networks import ALIAS, SUBNET_METRIC, SUBNET_TABLE, LocalNetworks, OwnRoutes, instance_number
+from wesher.warden.host_networks import LocalNetworks, OwnRoutes, instance_number
 from wesher.warden.lifetime import TunnelsLost
 from wesher.warden.options import Pinned
 
-# The metrics of our routes, by IP version where that matters. In IPv6, 0 would mean 1024.
-TUNNEL_METRIC: Final = {4: 0, 6: 1}
-_BLOCKING_METRIC: Final = {4: 0, 6: 2}
-SUBNET_TUNNEL_METRIC: Final = SUBNET_METRIC + 1
-SUBNET_BLOCKING_METRIC: Final = SUBNET_METRIC + 2
+if TYPE_CHECKING:
+    from wesher.warden.helper_client import RemoteRouting
 
-RULE_PRIORITY: Final = 100
+RULE_PRIORITY: Final = OVERLAY_PRIORITIES[-1]
 """Our rule's usual priority. The kernel consults lower numbers first, and most other VPNs use higher ones."""
-_MIN_RULE_NUMBER: Final = 10
+_MIN_RULE_NUMBER: Final = OVERLAY_PRIORITIES[0]
 """The smallest priority number that our rule takes, even if another program's rule then comes first. wg-quick lets the
 kernel number its rules, counting down from the first existing one. If no numbers are left, they get the wrong order."""
 
@@ -58,38 +49,12 @@ _WIREGUARD_BYTES: Final = 40  # the UDP header, and WireGuard's own header and t
 _PADDING_BYTES: Final = 16  # WireGuard pads a packet to a multiple of this
 _MIN_MTU_BYTES: Final = {4: 68, 6: 1280}
 
-_RULE_ATTRIBUTES: Final = (
-    *(rt.RTA_PRIORITY, rt.RTA_TABLE, rt.RTA_DST, rt.RTA_SRC, rt.FRA_IIFNAME, rt.FRA_UID_RANGE),
-    *(rt.FRA_IP_PROTO, rt.FRA_SPORT_RANGE, rt.FRA_DPORT_RANGE),
-    *(rt.FRA_FWMARK, rt.FRA_GOTO, rt.FRA_SUPPRESS_PREFIXLEN),
-)
-"""What tells our rules apart. The kernel describes a rule with further attributes than it was given."""
-
-_IN_SUBNET_TABLE: Final = attribute(rt.RTA_TABLE, u32(SUBNET_TABLE))
-_SCOPE_GLOBAL: Final = 0
-_SCOPE_LINK: Final = 253
-_IFA_F_NODAD: Final = 0x2  # no duplicate address detection, since nobody on this link could answer
-
-ALREADY_GONE: Final = (errno.ESRCH, errno.ENODEV, errno.EADDRNOTAVAIL, errno.ENOENT)
-
-
-class _Sizes(NamedTuple):
-    """A route's MTU and advertised MSS in bytes, or 0 for the link's."""
-
-    mtu: int = 0
-    mss: int = 0
-
-    def encode(self) -> bytes:
-        return nested(rt.RTA_METRICS, attribute(rt.RTAX_MTU, u32(self.mtu)), attribute(rt.RTAX_ADVMSS, u32(self.mss)))
-
-
-_LINK_SIZES: Final = _Sizes()  # of a route that just uses the link's MTU and MSS
+_LINK_SIZES: Final = Sizes()  # of a route that just uses the link's MTU and MSS
 
 
 class _Rules(NamedTuple):
     """What the host's routing rules mean for us."""
 
-    own: list[bytes]  # in the kernel's order
     priority: int  # the number that our overlay net's rule should have
     other_nets: list[Network]  # the overlay nets of the other instances of wesher
 
@@ -102,19 +67,25 @@ class Routes:
 
     `address` is the one that the link has already. With `keeps_link`, the administrator created the link, so it is
     never deleted. The packets of `agent_uid` are exempt from the accepted subnets' tunnels (subnet_rules.py).
+
+    We read through `netlink`. The warden makes its changes through `routing`, and root through `netlink` itself.
     """
 
     def __init__(
         self,
-        routing: Netlink,
+        netlink: Netlink,
         pinned: Pinned,
         link: int = 0,
         address: Address | None = None,
         *,
         keeps_link: bool = False,
         agent_uid: int | None = None,
+        routing: "RemoteRouting | None" = None,
     ) -> None:
-        self._routing = routing
+        self._netlink = netlink
+        self._routing = routing or Routing(
+            netlink, instance_number(pinned.interface), pinned.overlay_net, link, pinned.mtu, keeps_link=keeps_link
+        )
         self._pinned = pinned
         self._link = link
         self.assigned = address  # the link's address; at first, the one that the previous helper has left
@@ -122,81 +93,69 @@ class Routes:
         self._agent_uid = agent_uid
         self._local = LocalNetworks()  # as of the last `repair`
 
-        # Several instances of wesher may run on one host, so each marks its rules and its blocking routes with a
-        # number. Routes have no field for such a mark, so we borrow their TCP setting `ssthresh`.
-        self._instance = u32(instance_number(pinned.interface))
-        self._instance_metrics = nested(rt.RTA_METRICS, attribute(rt.RTAX_SSTHRESH, self._instance))
-        self._rule_marks = (
-            attribute(rt.FRA_SUPPRESS_IFGROUP, self._instance)  # no link is in this group
-            + attribute(rt.FRA_PROTOCOL, bytes([rt.PROTOCOL_KERNEL]))  # for systemd-networkd, as with the routes
-        )
-
     def assign(self, address: Address) -> None:
         """Give the link `address` as a /32 or /128, and remove the one that it had before."""
         if address == self.assigned:
             return
-        self._routing.change(rt.NEW_ADDRESS, self._encode_address(address), CREATE | REPLACE)
+        self._routing.change_address(AddressAction.ADD, address)
         former, self.assigned = self.assigned, address
         if former is not None:  # last, because the kernel removes all routes of a link that loses its only IPv4 address
-            self._delete(rt.DELETE_ADDRESS, self._encode_address(former))
+            self._routing.change_address(AddressAction.DELETE, former)
         self._confine_subnets()
 
     def block(self, to: Address | Network, *, is_tunnelled: bool = False) -> None:
         """Add a blocking route for `to`, in front of other programs' routes. If `to` already `is_tunnelled`, the route
         is appended instead, so that it stays behind our tunnel route."""
-        self._add(self._encode_block(to), APPEND if is_tunnelled else 0)
+        action = RouteAction.APPEND if is_tunnelled else RouteAction.ADD
+        self._routing.change_route(action, Route(to, is_blocking=True))
 
     def unblock(self, to: Address | Network) -> None:
-        self._delete(rt.DELETE_ROUTE, self._encode_block(to))
+        self._routing.change_route(RouteAction.DELETE, Route(to, is_blocking=True))
 
     def add_tunnel(self, to: Address | Network) -> None:
-        self._add(self._encode_tunnel(to))
+        self._routing.change_route(RouteAction.ADD, Route(to))
 
     def route_peer(self, address: Address, *, is_relayed: bool) -> None:
         """Add a peer's tunnel route, or adapt its MTU to the peer's path without ever leaving the address unrouted."""
-        route = self._encode_tunnel(address)
         present_sizes = self._read_sizes(address)
         wanted_sizes = _compute_relayed_sizes(self._pinned.mtu, address.version) if is_relayed else _LINK_SIZES
         if present_sizes == wanted_sizes:
             return
 
-        wanted_route = route + wanted_sizes.encode()
+        wanted_route = Route(address, sizes=wanted_sizes)
         if present_sizes is None:  # no tunnel route is in effect yet
-            self._add(wanted_route)
+            self._routing.change_route(RouteAction.ADD, wanted_route)
         elif address.version == 4:
             # IPv4 lets the old and the new route exist together, so add the new one first.
-            self._add(wanted_route)
-            self._delete(rt.DELETE_ROUTE, route + present_sizes.encode())
+            self._routing.change_route(RouteAction.ADD, wanted_route)
+            self._routing.change_route(RouteAction.DELETE, Route(address, sizes=present_sizes))
         else:
             # IPv6 refuses the new route while the old one exists, so replace it. REPLACE overwrites whichever route to
             # the address comes first. Ours is still first, because IPv6 never puts a newer route in front of it.
-            self._routing.change(rt.NEW_ROUTE, wanted_route, REPLACE)
+            self._routing.change_route(RouteAction.REPLACE, wanted_route)
 
     def remove_tunnel(self, to: Address | Network) -> None:
         for _ in range(2):  # there are two routes if `route_peer` was interrupted
-            self._delete(rt.DELETE_ROUTE, self._encode_tunnel(to))
+            self._routing.change_route(RouteAction.DELETE, Route(to))
 
     def delete_link(self, blocked: Iterable[Address]) -> None:
         """Delete the link if it still exists. If the administrator created it, only remove what we have put on it: the
         tunnel routes (to `blocked` addresses and to accepted subnets), the address and the alias."""
         with suppress(OSError):  # the rules that are there keep the subnets blocked
             self.place_subnet_rules(is_followed=False)
-        if not self._keeps_link:
-            self._delete(rt.DELETE_LINK, self._encode_link())
-            return
-
-        for to in (*blocked, *self._pinned.accepted_subnets):
-            self.remove_tunnel(to)
-        if self.assigned is not None:
-            self._delete(rt.DELETE_ADDRESS, self._encode_address(self.assigned))
-        self._delete(rt.NEW_LINK, self._encode_link() + attribute(rt.IFLA_ALIAS, b""))  # it is no longer wesher's
+        if self._keeps_link:
+            for to in (*blocked, *self._pinned.accepted_subnets):
+                self.remove_tunnel(to)
+            if self.assigned is not None:
+                self._routing.change_address(AddressAction.DELETE, self.assigned)
+        self._routing.delete_link()
 
     # --- undoing other programs' changes; `repair_link` and `repair` return a short label for each fault
 
     def repair_link(self) -> list[str]:
         """Restore the link's settings, our routing rule and the accepted subnets' blocks. Return a short label for each
         fault in the settings or the rule. Raises TunnelsLost if the link is gone."""
-        answer = self._routing.ask(rt.GET_LINK, self._encode_link())
+        answer = self._netlink.ask(rt.GET_LINK, rt.LINK.pack(0, 0, self._link, 0, 0))
         if answer is None:
             raise TunnelsLost(f"interface {self._pinned.interface} was deleted")
         link = dumps.unpack_link(answer)
@@ -209,8 +168,7 @@ class Routes:
         if not link.is_up:
             faults.append("link down")
         if faults:
-            settings = attribute(rt.IFLA_ALIAS, ALIAS.encode()) + attribute(rt.IFLA_MTU, u32(self._pinned.mtu))
-            self._routing.change(rt.NEW_LINK, self._encode_link(rt.IFF_UP) + settings)
+            self._routing.restore_link()
 
         was_rule_missing = self.place_rule()
         is_rule_expected = self.assigned is not None  # at the first start, there is neither an address nor a rule yet
@@ -228,13 +186,13 @@ class Routes:
         Whenever another program adds a rule without a priority, the kernel puts it in front of ours. So ours may have
         to move more than once.
         """
-        rules = self._read_rules()
-        present = [rule for rule in rules.own if rt.destination(rule) == self._pinned.overlay_net]
+        overlay = self._pinned.overlay_net
+        to_host_routes = Rule(overlay, MAIN_TABLE, LAST_STEP, min_prefix=overlay.max_prefixlen)
+        priority = self._read_rules().priority
         wanted = [
-            self._encode_step(subnet_rules.keep_local(self._pinned.overlay_net), rules.priority),
-            self._encode_rule() + attribute(rt.RTA_PRIORITY, u32(rules.priority)),
+            rule._replace(overlay_priority=priority) for rule in (subnet_rules.keep_local(overlay), to_host_routes)
         ]
-        return self._replace_rules(present, wanted)
+        return self._routing.replace_rules(RulesAction.FOR_OVERLAY_NET, wanted)
 
     def place_subnet_rules(self, *, is_followed: bool) -> None:
         """Do the same for the rules of the accepted subnets. `subnet_rules.list_rules` explains `is_followed`.
@@ -244,7 +202,6 @@ class Routes:
         if not self._pinned.accept_routes:
             return
         rules = self._read_rules()
-        present = [rule for rule in rules.own if rt.destination(rule) != self._pinned.overlay_net]
 
         # Another mesh on this host keeps its part of a subnet, as the host's containers do.
         smaller_nets = []
@@ -255,48 +212,20 @@ class Routes:
         local = self._local._replace(internal=(*self._local.internal, *smaller_nets))
 
         listed = subnet_rules.list_rules(self._pinned, local, self.assigned, self._agent_uid, is_followed=is_followed)
-        wanted = [self._encode_step(rule, rules.priority) for rule in listed]
-
-        # Asked to delete a rule, the kernel takes the first that has at least its selectors. That may be a wanted one,
-        # which the next round adds again, behind the one that should have gone.
-        for _ in wanted:
-            if set(map(_identify_rule, present)) == set(map(_identify_rule, wanted)):
-                return
-            self._replace_rules(present, wanted)
-            present = [rule for rule in self._read_rules().own if rt.destination(rule) != self._pinned.overlay_net]
+        wanted = [rule._replace(overlay_priority=rules.priority) for rule in listed]
+        self._routing.replace_rules(RulesAction.FOR_SUBNETS, wanted)
 
     def _read_rules(self) -> _Rules:
-        own_rules = []
         foreign_priorities = []
         other_nets = []
-        for body in self._routing.dump(rt.GET_RULE, self._encode_rule(), parse=bytes):  # all rules, left unparsed
+        for body in self._netlink.dump(rt.GET_RULE, rt.encode_route(self._pinned.overlay_net), parse=bytes):
             rule = attributes(body, rt.ROUTE.size)
-            priority = unpack_int(rule.get(rt.RTA_PRIORITY, b""))
             is_kernels_or_weshers = unpack_int(rule.get(rt.FRA_PROTOCOL, b"")) == rt.PROTOCOL_KERNEL
-            if is_own_rule(body, self._pinned.interface):
-                own_rules.append(body)
-            elif not is_kernels_or_weshers:
-                foreign_priorities.append(priority)
-            elif _is_overlay_rule(body):
+            if not is_kernels_or_weshers:
+                foreign_priorities.append(unpack_int(rule.get(rt.RTA_PRIORITY, b"")))
+            elif _is_overlay_rule(body) and not is_own_rule(body, self._pinned.interface):
                 other_nets.append(rt.destination(body))
-        return _Rules(own_rules, _choose_rule_priority(filter(None, foreign_priorities)), other_nets)
-
-    def _replace_rules(self, present: list[bytes], wanted: list[bytes]) -> bool:
-        """Turn the `present` rules into the `wanted` ones, and return whether any was missing.
-
-        We add from the front and delete from the back, so that no rule is ever in force without the exceptions that
-        precede it.
-        """
-        present_keys = set(map(_identify_rule, present))
-        missing = [rule for rule in wanted if _identify_rule(rule) not in present_keys]
-        for rule in missing:
-            self._routing.change(rt.NEW_RULE, rule, CREATE)
-
-        wanted_keys = set(map(_identify_rule, wanted))
-        for rule in reversed(present):
-            if _identify_rule(rule) not in wanted_keys:
-                self._delete(rt.DELETE_RULE, rule)
-        return bool(missing)
+        return _Rules(_choose_rule_priority(filter(None, foreign_priorities)), other_nets)
 
     def repair(
         self, present: OwnRoutes, blocked: Collection[Address], tunnelled: Container[Address | None]
@@ -309,7 +238,7 @@ class Routes:
         """
         faults = set()
         if self.assigned is not None and self.assigned not in present.addresses:
-            self._routing.change(rt.NEW_ADDRESS, self._encode_address(self.assigned), CREATE | REPLACE)
+            self._routing.change_address(AddressAction.ADD, self.assigned)
             faults.add("address")
 
         for address in blocked:
@@ -353,11 +282,9 @@ class Routes:
         finally:
             self.place_subnet_rules(is_followed=True)
 
-    # --- messages
-
-    def _read_sizes(self, address: Address) -> _Sizes | None:
+    def _read_sizes(self, address: Address) -> Sizes | None:
         """Return the MTU and MSS of the route that packets for `address` take, or None if it isn't our tunnel route."""
-        body = self._routing.ask(rt.GET_ROUTE, rt.encode_route(address, flags=rt.RTM_F_FIB_MATCH))
+        body = self._netlink.ask(rt.GET_ROUTE, rt.encode_route(address, flags=rt.RTM_F_FIB_MATCH))
         if body is None:
             return None
 
@@ -365,7 +292,7 @@ class Routes:
         route = attributes(body, rt.ROUTE.size)
         is_our_tunnel_route = (
             prefix_length == address.max_prefixlen
-            and table == rt.MAIN_TABLE
+            and table == MAIN_TABLE
             and unpack_int(route.get(rt.RTA_OIF, b"")) == self._link
             and unpack_int(route.get(rt.RTA_PRIORITY, b"")) == TUNNEL_METRIC[address.version]
         )
@@ -373,54 +300,12 @@ class Routes:
             return None
 
         metrics = attributes(route.get(rt.RTA_METRICS, b""))
-        return _Sizes(mtu=unpack_int(metrics.get(rt.RTAX_MTU, b"")), mss=unpack_int(metrics.get(rt.RTAX_ADVMSS, b"")))
-
-    def _add(self, route: bytes, flags: int = 0) -> None:
-        """Add `route`, unless the kernel has it already. This never replaces a route, because an existing one might not
-        be ours, and would be lost for good."""
-        self._routing.change(rt.NEW_ROUTE, route, CREATE | flags, harmless=(errno.EEXIST,))
-
-    def _delete(self, kind: int, body: bytes) -> None:
-        """Request a change of the type `kind` that removes something. It is no error if that is already gone."""
-        self._routing.change(kind, body, harmless=ALREADY_GONE)
-
-    def _encode_link(self, set_flags: int = 0) -> bytes:
-        return rt.LINK.pack(0, 0, self._link, set_flags, set_flags)
-
-    def _encode_address(self, address: Address) -> bytes:
-        flags = _IFA_F_NODAD if address.version == 6 else 0
-        header = rt.ADDRESS.pack(FAMILY[address.version], address.max_prefixlen, flags, 0, self._link)
-        return header + attribute(rt.IFA_LOCAL, address.packed) + attribute(rt.IFA_ADDRESS, address.packed)
-
-    def _encode_tunnel(self, to: Address | Network) -> bytes:
-        if isinstance(to, Network):  # with the scope "global", the kernel doesn't look for a next hop on our link
-            return _encode_link_route(to, self._link, SUBNET_TUNNEL_METRIC, scope=_SCOPE_GLOBAL) + _IN_SUBNET_TABLE
-        return _encode_link_route(to, self._link, TUNNEL_METRIC[to.version])
-
-    def _encode_block(self, to: Address | Network) -> bytes:
-        route = rt.encode_route(to, protocol=rt.PROTOCOL_KERNEL, kind=rt.UNREACHABLE) + self._instance_metrics
-        if isinstance(to, Network):
-            return route + attribute(rt.RTA_PRIORITY, u32(SUBNET_BLOCKING_METRIC)) + _IN_SUBNET_TABLE
-        return route + attribute(rt.RTA_PRIORITY, u32(_BLOCKING_METRIC[to.version]))
-
-    def _encode_step(self, rule: subnet_rules.Rule, overlay_priority: int) -> bytes:
-        priority = overlay_priority - subnet_rules.PRIORITY_COUNT + rule.step
-        return rule.encode(overlay_priority) + self._rule_marks + attribute(rt.RTA_PRIORITY, u32(priority))
-
-    def _encode_rule(self) -> bytes:
-        """Return the overlay net's rule, still without a priority."""
-        overlay = self._pinned.overlay_net
-        return (
-            rt.encode_route(overlay, kind=rt.TO_TABLE)
-            + attribute(rt.RTA_TABLE, u32(rt.MAIN_TABLE))
-            + attribute(rt.FRA_SUPPRESS_PREFIXLEN, u32(overlay.max_prefixlen - 1))  # ignore all but host routes
-            + self._rule_marks
-        )
+        return Sizes(mtu=unpack_int(metrics.get(rt.RTAX_MTU, b"")), mss=unpack_int(metrics.get(rt.RTAX_ADVMSS, b"")))
 
 
 def is_own_rule(body: bytes, interface: str) -> bool:
     """Return whether `body` describes a routing rule of the instance with `interface`."""
-    return attributes(body, rt.ROUTE.size).get(rt.FRA_SUPPRESS_IFGROUP) == u32(instance_number(interface))
+    return has_mark(body, instance_number(interface))
 
 
 def _is_overlay_rule(body: bytes) -> bool:
@@ -443,22 +328,9 @@ def _choose_rule_priority(foreign_priorities: Iterable[int]) -> int:
     return max(priority, _MIN_RULE_NUMBER)
 
 
-def _identify_rule(body: bytes) -> tuple[object, ...]:
-    """Return a value that is the same for one of our rules as we send it, and as the kernel describes it."""
-    _, destination_length, source_length, *_ = rt.ROUTE.unpack_from(body)
-    rule = attributes(body, rt.ROUTE.size)
-    return destination_length, source_length, *map(rule.get, _RULE_ATTRIBUTES)
-
-
-def _compute_relayed_sizes(link_mtu: int, version: int) -> _Sizes:
+def _compute_relayed_sizes(link_mtu: int, version: int) -> Sizes:
     """Return the sizes at which an encrypted packet still fits into the tunnel to the relay."""
     header = _IP_HEADER_BYTES[version]
     room = link_mtu - header - _WIREGUARD_BYTES
     largest_packet = room // _PADDING_BYTES * _PADDING_BYTES  # rounded down, so that it still fits with its padding
-    return _Sizes(mtu=max(largest_packet, _MIN_MTU_BYTES[version]), mss=largest_packet - header - _TCP_HEADER_BYTES)
-
-
-def _encode_link_route(to: Address | Network, link: int, metric: int, scope: int = _SCOPE_LINK) -> bytes:
-    scope = scope if to.version == 4 else _SCOPE_GLOBAL
-    route = rt.encode_route(to, protocol=rt.PROTOCOL_STATIC, scope=scope, kind=rt.UNICAST)
-    return route + attribute(rt.RTA_OIF, u32(link)) + attribute(rt.RTA_PRIORITY, u32(metric))
+    return Sizes(mtu=max(largest_packet, _MIN_MTU_BYTES[version]), mss=largest_packet - header - _TCP_HEADER_BYTES)

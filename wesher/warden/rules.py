@@ -4,14 +4,23 @@ A refusal is not a `Violation`, because a hostile node can provoke one through a
 same rules before it asks, as far as it can without seeing the host's networks.
 """
 
-import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import IntEnum
-from ipaddress import IPv4Address, IPv6Network, ip_network
+from ipaddress import ip_network
 from typing import Final
 
-from privhelper.bounds import Address, Network, is_foreign_unicast
+from privhelper.bounds import (
+    Address,
+    Network,
+    is_address_literal,
+    is_carrier_endpoint,
+    is_foreign_unicast,
+    is_host_name,
+    is_in_domain,
+    is_nat_endpoint,
+    is_reserved_name,
+)
 from wesher.warden.addressing import MAX_ATTEMPT, derive, is_derived, is_edge
 from wesher.warden.options import Pinned
 from wesher.warden.owner import get_token_prefix_length, is_certified, list_revocable_keys
@@ -203,38 +212,16 @@ def covers(networks: Iterable[Network], address: Address) -> bool:
 # --- endpoints -------------------------------------------------------------------------------------------------------
 
 
-LOOPBACK: Final = IPv4Address("127.0.0.1")
-MIN_NAT_PORT: Final = 1024
-_GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
-_6TO4: Final = IPv6Network("2002::/16")  # embeds any IPv4 address; only recent Pythons know that it isn't global
-
-
 def _has_acceptable_endpoint(pinned: Pinned, peer: Peer) -> bool:
     """Return whether the peer's endpoint is of a kind that WireGuard may send to, whatever the host's routes are."""
     if peer.nat_port:
-        return is_carried(peer) or is_nat_endpoint(pinned, peer.endpoint, peer.nat_port)
+        return is_carried(peer) or is_nat_endpoint(pinned.overlay_net, peer.endpoint, peer.nat_port)
     return peer.endpoint == LEARNED or is_foreign_unicast(peer.endpoint)
 
 
 def is_carried(peer: Peer) -> bool:
-    """Return whether the endpoint may be a socket of the agent, which carries the packets on over TCP.
-
-    No other endpoint on this host is allowed. A hostile agent could aim this one at another local service on an
-    unprivileged port, but that only gets WireGuard's own packets. SECURITY.md lists this gap.
-    """
-    return peer.nat_port >= MIN_NAT_PORT and peer.endpoint == LOOPBACK
-
-
-def is_nat_endpoint(pinned: Pinned, address: Address, port: int) -> bool:
-    """Return whether a peer's NAT may be at this endpoint: an unprivileged port on the Internet.
-
-    The agent chooses the address and the port. A hostile one could otherwise aim WireGuard's socket at a service that
-    trusts this host: in a private network, in the mesh, or at a cloud's metadata address.
-    """
-    if address.version == 6 and (address not in _GLOBAL_UNICAST or address in _6TO4):
-        return False
-    is_public = is_foreign_unicast(address) and address.is_global
-    return is_public and address not in pinned.overlay_net and port >= MIN_NAT_PORT
+    """Return whether the endpoint may be a socket of the agent. No other endpoint on this host is allowed."""
+    return is_carrier_endpoint(peer.endpoint, peer.nat_port)
 
 
 def can_relay(peer: Peer) -> bool:
@@ -255,20 +242,6 @@ def may_use_endpoint(peer: Peer, peer_at_endpoint: Peer | None) -> bool:
 
 # --- names -----------------------------------------------------------------------------------------------------------
 
-_LABEL: Final = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
-"""A label as glibc accepts it in the hosts file. RFC 952 doesn't allow the underscore, but many hosts have one."""
-_MAX_HOST_NAME: Final = 253
-
-_NUMBER: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
-"""inet_aton(3) reads one to four of these as an address, such as `0x7f.1` or `10`."""
-
-_RESERVED: Final = re.compile(
-    r"localhost[46]?|localdomain|broadcasthost|wpad|isatap|loopback|(ip[46]-|_).*"
-    r"|.*\.(localhost|localdomain[46]?|onion|invalid|(?<!\.home\.)arpa)"
-)
-"""Names that no peer gets a line for. systemd resolves `_gateway`, `_outbound` and the like itself, but the hosts file
-would take priority. `home.arpa` is allowed, because it is the domain for home networks (RFC 8375)."""
-
 
 def judge_name(pinned: Pinned, name: str) -> HostsVerdict:
     """Return the first reason to refuse a hosts line for the node `name`, whatever else is in the file."""
@@ -281,7 +254,8 @@ def judge_name(pinned: Pinned, name: str) -> HostsVerdict:
     own_short_name, _, _ = own_name.partition(".")
     if hosts_name in (own_short_name, add_suffix(pinned, own_name).lower()):
         return HostsVerdict.OWN_NAME
-    return HostsVerdict.ACCEPTED if _is_in_our_domain(pinned, hosts_name) else HostsVerdict.OTHER_DOMAIN
+    is_in_our_domain = is_in_domain(hosts_name, pinned.hosts_suffix, pinned.node_name)
+    return HostsVerdict.ACCEPTED if is_in_our_domain else HostsVerdict.OTHER_DOMAIN
 
 
 def find_own_hosts_name(pinned: Pinned) -> str:
@@ -291,7 +265,7 @@ def find_own_hosts_name(pinned: Pinned) -> str:
     without it is the host's own, and like the Go wesher, we leave it to the operator what that resolves to.
     """
     hosts_name = add_suffix(pinned, pinned.node_name)
-    has_suffix = pinned.hosts_suffix and _is_in_our_domain(pinned, hosts_name.lower())
+    has_suffix = pinned.hosts_suffix and is_in_domain(hosts_name.lower(), pinned.hosts_suffix, pinned.node_name)
     if has_suffix and judge_host_name(hosts_name) is HostsVerdict.ACCEPTED:
         return hosts_name
     return ""
@@ -299,26 +273,13 @@ def find_own_hosts_name(pinned: Pinned) -> str:
 
 def judge_host_name(name: str) -> HostsVerdict:
     """Return the first reason why no hosts file should have a line for `name`."""
-    labels = name.lower().split(".")
-    if not name.isascii() or len(name) > _MAX_HOST_NAME or not all(_LABEL.fullmatch(label) for label in labels):
+    if not name.isascii() or not is_host_name(name.lower()):
         return HostsVerdict.NOT_A_HOST_NAME
-    if len(labels) <= 4 and all(_NUMBER.fullmatch(label) for label in labels):
+    if is_address_literal(name.lower()):
         return HostsVerdict.ADDRESS_LITERAL
-    return HostsVerdict.RESERVED if _RESERVED.fullmatch(name.lower()) else HostsVerdict.ACCEPTED
+    return HostsVerdict.RESERVED if is_reserved_name(name.lower()) else HostsVerdict.ACCEPTED
 
 
 def add_suffix(pinned: Pinned, name: str) -> str:
     """Return the name that the node `name` has in the hosts file: with a suffix, `a` becomes `a.suffix`."""
     return f"{name}.{pinned.hosts_suffix}" if pinned.hosts_suffix and "." not in name else name
-
-
-def _is_in_our_domain(pinned: Pinned, name: str) -> bool:
-    """Return whether the lower-case `name` is in our domain. A node in another could impersonate a server that we use.
-
-    Our domain is the pinned suffix. If there is none, it is this node's domain, and names without a domain count too.
-    """
-    if pinned.hosts_suffix:
-        return name.endswith(f".{pinned.hosts_suffix.lower()}")
-    _, _, domain = name.partition(".")
-    _, _, our_domain = pinned.node_name.lower().partition(".")
-    return domain in ("", our_domain)

@@ -18,8 +18,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from privhelper.sandbox import refuse_passed_fds
-from privhelper.wireguard import UserspaceDevice
 from wesher.warden import protocol
+from wesher.warden.helper_client import Helper
 from wesher.warden.lifetime import NEVER, Cause, Lifetime
 from wesher.warden.log import Log
 from wesher.warden.mesh import Mesh
@@ -71,6 +71,8 @@ class Server:
     removals: int | None = None  # gets a byte whenever that has cost a name, for `wesher status --check`
     resolv_conf_watch: int | None = None  # readable once that file has been written or replaced
     reloader: "Reloader | None" = None
+    helper: Helper | None = None
+    wireguard_go_lifeline: socket.socket | None = None  # readable once wireguard-go has exited
     is_hosts_file_replaced: bool = False
 
     _schedule: Schedule = field(default_factory=Schedule)
@@ -86,7 +88,7 @@ class Server:
     def run(self) -> None:
         """Serve agents until `lifetime` is over. The caller then takes everything down.
 
-        Raises Violation if an agent breaks the protocol, and TunnelsLost if the link or its key is gone.
+        Raises Violation if an agent breaks the protocol, TunnelsLost if the link or its key is gone, and HelperGone.
         """
         self._check()
         if self.agent is not None:
@@ -129,18 +131,25 @@ class Server:
     def _choose_handlers(self) -> dict[socket.socket | int, Callable[[], None]]:
         """Return the sources to wait for, each with its handler, in order of priority: signals come before requests."""
         handlers: dict[socket.socket | int, Callable[[], None]] = {self.signals: self._on_signal}
+        if self.helper is not None:
+            handlers[self.helper.socket] = self.helper.ping  # which raises HelperGone
         if self.hosts_watch is not None:
             handlers[self.hosts_watch] = partial(self._on_hosts_file_written, self.hosts_watch)
         if self.resolv_conf_watch is not None:
             handlers[self.resolv_conf_watch] = partial(self._on_resolv_conf_written, self.resolv_conf_watch)
-        if isinstance(self.mesh.device, UserspaceDevice) and not self.mesh.is_down:
-            handlers[self.mesh.device.socket] = partial(self._advance_lifetime, Cause.WIREGUARD_GONE)
+        if self.wireguard_go_lifeline is not None and not self.mesh.is_down:
+            handlers[self.wireguard_go_lifeline] = self._on_wireguard_go_gone
 
         if self.agent is not None:
             handlers[self.agent] = partial(self._on_request, self.agent)
         elif self.listener is not None and not self.mesh.is_down:
             handlers[self.listener] = partial(self._on_connection, self.listener)
         return handlers
+
+    def _on_wireguard_go_gone(self) -> None:
+        if self.helper is not None:
+            self.helper.ping()  # a dying helper closes the lifeline too, sometimes before its own socket
+        self._advance_lifetime(Cause.WIREGUARD_GONE)
 
     def _advance_lifetime(self, cause: Cause) -> None:
         self.lifetime = self.lifetime.after(cause, time.monotonic())

@@ -16,27 +16,29 @@ packet or ARP request. Steps 3 to 5 let these lookups succeed. They only decide 
 gone, which takes a stop and a flush, so a stop narrows them down to what a login needs.
 """
 
-import struct
 from collections.abc import Iterator
 from ipaddress import ip_network
-from typing import Final, NamedTuple
+from typing import Final
 
 from privhelper import rtnetlink as rt
-from privhelper.bounds import Address, Network
-from privhelper.netlink import FAMILY, attribute, u32
-from wesher.warden.host_networks import SUBNET_TABLE, LocalNetworks
+from privhelper.bounds import (
+    LAST_STEP,
+    LOCAL_TABLE,
+    LOCAL_USE_TABLE,
+    MAIN_TABLE,
+    NO_TABLE,
+    SUBNET_TABLE,
+    Address,
+    Network,
+)
+from privhelper.protocol import Ports, Rule
+from wesher.warden.host_networks import LocalNetworks
 from wesher.warden.options import Pinned, intersect
 
-PRIORITY_COUNT: Final = 7  # before that of the overlay net's rule
-_OWN, _EXEMPTION, _JUDGED, _SERVER, _ANY_PORT, _PORTLESS, _REMAINDER, _END = range(PRIORITY_COUNT + 1)
+_OWN, _EXEMPTION, _JUDGED, _SERVER, _ANY_PORT, _PORTLESS, _REMAINDER, _END = range(LAST_STEP + 1)
 
 ANSWER_MARK: Final = 1 << 28
 JUDGED_MARK: Final = 1 << 29
-
-LOCAL_USE_TABLE: Final = 5790
-"""Empty, except while root has asked for the local network with `wesher use-local`. Release 1.0.0 fills 5789."""
-
-Ports = tuple[int, int]  # the first and the last
 
 DHCP_PORTS: Final = ((68, 67), (67, 68))  # source and destination, of a client and of a server
 
@@ -60,58 +62,12 @@ _SERVERS: Final = (
 )
 """The source and destination ports that hardly any client sends with."""
 
-_PORT_RANGE: Final = struct.Struct("=HH")
-_SKIP: Final = 0  # in place of a table
-
-
-class Rule(NamedTuple):
-    """Sends the packets for `to` that match all other fields to `table`. `step` is added to the first priority."""
-
-    to: Network
-    table: int
-    step: int = _EXEMPTION
-    min_prefix: int = 0  # ignore the table's routes that are wider than this
-    source: Network | None = None
-    is_local: bool = False  # only this host's own packets, and no forwarded ones
-    mark: int = 0
-    uid: int | None = None
-    protocol: int = 0
-    source_ports: Ports | None = None
-    destination_ports: Ports | None = None
-
-    def encode(self, end_priority: int = 0) -> bytes:
-        """Return the rule's message, still without a priority. A rule that skips continues at `end_priority`."""
-        action = rt.TO_TABLE
-        if self.table == _SKIP:
-            action = rt.DO_NOTHING if self.step == _END else rt.GO_TO
-
-        source_length = 0 if self.source is None else self.source.prefixlen
-        body = rt.ROUTE.pack(FAMILY[self.to.version], self.to.prefixlen, source_length, 0, 0, 0, 0, action, 0)
-        body += attribute(rt.RTA_DST, self.to.network_address.packed) + attribute(rt.RTA_TABLE, u32(self.table))
-        body += attribute(rt.FRA_SUPPRESS_PREFIXLEN, struct.pack("=i", self.min_prefix - 1))
-
-        if action == rt.GO_TO:
-            body += attribute(rt.FRA_GOTO, u32(end_priority))
-        if self.source is not None:
-            body += attribute(rt.RTA_SRC, self.source.network_address.packed)
-        if self.is_local:
-            body += attribute(rt.FRA_IIFNAME, b"lo\0")
-        if self.mark:
-            body += attribute(rt.FRA_FWMARK, u32(self.mark)) + attribute(rt.FRA_FWMASK, u32(self.mark))
-        if self.uid is not None:
-            body += attribute(rt.FRA_UID_RANGE, u32(self.uid) + u32(self.uid))
-        if self.protocol:
-            body += attribute(rt.FRA_IP_PROTO, bytes([self.protocol]))
-        if self.source_ports:
-            body += attribute(rt.FRA_SPORT_RANGE, _PORT_RANGE.pack(*self.source_ports))
-        if self.destination_ports:
-            body += attribute(rt.FRA_DPORT_RANGE, _PORT_RANGE.pack(*self.destination_ports))
-        return body
+_SKIP: Final = NO_TABLE
 
 
 def keep_local(network: Network) -> Rule:
     """Return the rule that delivers packets for the host's own addresses in `network`."""
-    return Rule(network, rt.LOCAL_TABLE, _OWN)
+    return Rule(network, LOCAL_TABLE, _OWN)
 
 
 def list_rules(
@@ -126,19 +82,20 @@ def list_rules(
     for subnet in pinned.accepted_subnets:
         attachments = [address for address in local.attachments if address.network.overlaps(subnet)]
         widest = min([subnet.prefixlen, *(address.prefix for address in attachments)])
-        to_lan = Rule(subnet, rt.MAIN_TABLE, min_prefix=widest)
+        to_lan = Rule(subnet, MAIN_TABLE, _EXEMPTION, min_prefix=widest)
 
         rules.append(keep_local(subnet))
         if own_address is not None and own_address.version == subnet.version:
             rules.append(Rule(subnet, SUBNET_TABLE, _OWN, source=rt.as_network(own_address)))
 
-        rules.append(Rule(subnet, _SKIP, mark=ANSWER_MARK))
-        rules.append(Rule(subnet, LOCAL_USE_TABLE))
+        rules.append(Rule(subnet, _SKIP, _EXEMPTION, mark=ANSWER_MARK))
+        rules.append(Rule(subnet, LOCAL_USE_TABLE, _EXEMPTION))
         rules += [to_lan._replace(to=part) for part in intersect([subnet], pinned.inside_parts)]
-        rules += [Rule(part, rt.MAIN_TABLE, min_prefix=part.prefixlen) for part in intersect([subnet], local.internal)]
+        for part in intersect([subnet], local.internal):
+            rules.append(Rule(part, MAIN_TABLE, _EXEMPTION, min_prefix=part.prefixlen))
         if subnet.version == 4:  # DHCPv6 uses link-local addresses
             for source, destination in DHCP_PORTS:
-                dhcp = Rule(subnet, _SKIP, is_local=True, protocol=_UDP)
+                dhcp = Rule(subnet, _SKIP, _EXEMPTION, is_local=True, protocol=_UDP)
                 rules.append(dhcp._replace(source_ports=(source, source), destination_ports=(destination, destination)))
         if attachments:
             for resolver in intersect([subnet], map(rt.as_network, local.resolvers)):

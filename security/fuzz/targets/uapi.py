@@ -16,7 +16,7 @@ from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from privhelper.wireguard import UserspaceDevice
+from privhelper.wireguard_go import UserspaceDevice
 from security.fuzz.tape import Tape
 from wesher.common.host.wireguard import Backend, parse_peers
 from wesher.warden.options import Pinned

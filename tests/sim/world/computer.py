@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from tests.contract.fakes import FakeLink, Kernel
 from tests.sim.loop import VirtualLoop
 from tests.sim.machine import SimulatedMachine
@@ -23,7 +23,7 @@ from wesher.common.config.options import Contact
 from wesher.common.host.addresses import InterfaceAddress
 from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.state.saved_state import SavedNode, SavedState
-from wesher.warden.rules import LOOPBACK, PeerVerdict, Surroundings
+from wesher.warden.rules import PeerVerdict, Surroundings
 
 
 class Computer(SimulatedMachine):

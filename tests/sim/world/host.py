@@ -12,7 +12,7 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
-from privhelper.bounds import Address, Network
+from privhelper.bounds import LOOPBACK, Address, Network
 from tests.contract.fakes import FakeLink
 from tests.sim.loop import VirtualLoop
 from tests.sim.network import PORT
@@ -22,7 +22,6 @@ from wesher.agent.swim.io import StreamAccepted, StreamConnected, StreamData, St
 from wesher.common.config.options import DISCARD_PORT
 from wesher.common.host.addresses import IP_PKTINFO, InterfaceAddress
 from wesher.common.wire.endpoint import Endpoint
-from wesher.warden.rules import LOOPBACK
 
 if TYPE_CHECKING:
     from tests.sim.world.wireguard import WireGuard

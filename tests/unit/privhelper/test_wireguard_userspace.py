@@ -20,7 +20,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper import wireguard
-from privhelper.wireguard import Reading, UserspaceDevice
+from privhelper.protocol import Reading
+from privhelper.wireguard_go import UserspaceDevice
 from tests.unit.warden.helper_with_fakes import PINNED
 from wesher.warden.protocol import Op, Peer, encode_reply
 

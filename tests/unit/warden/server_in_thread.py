@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 from unittest import mock
 
-from privhelper.wireguard import UserspaceDevice
+from privhelper.wireguard_go import UserspaceDevice
 from tests.lab.until import bound, until
 from tests.unit.warden.helper_with_fakes import Helper
 from wesher.agent.helper.client import encode_request

@@ -29,7 +29,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from tests.contract.fakes import FakeDevice, FakeHosts, FakeMachine, Kernel
 from tests.lab.owner import Owner
 from tests.unit.warden.helper_with_fakes import DAY_S, LINGER_S, NET, OWNER, PINNED, TOKEN, Helper, line
@@ -38,7 +38,7 @@ from wesher.common.config.options import parse_access_rules
 from wesher.warden.addressing import derive
 from wesher.warden.options import AccessRule, Alias
 from wesher.warden.protocol import LEARNED, Op, Peer
-from wesher.warden.rules import LOOPBACK, PeerVerdict, Surroundings
+from wesher.warden.rules import PeerVerdict, Surroundings
 
 NAMES = ["web-1", "web-2", "admin", "db", "WEB-1", "localhost"]
 KEYS = [bytes([number]) * 32 for number in range(1, 7)]

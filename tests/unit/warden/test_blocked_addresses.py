@@ -8,17 +8,9 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
+from privhelper.bounds import MAIN_TABLE
 from privhelper.netlink import FAMILY, attribute, nested, u32
-from privhelper.rtnetlink import (
-    MAIN_TABLE,
-    PROTOCOL_KERNEL,
-    ROUTE,
-    RTA_DST,
-    RTA_METRICS,
-    RTA_TABLE,
-    RTAX_SSTHRESH,
-    UNREACHABLE,
-)
+from privhelper.rtnetlink import PROTOCOL_KERNEL, ROUTE, RTA_DST, RTA_METRICS, RTA_TABLE, RTAX_SSTHRESH, UNREACHABLE
 from tests.unit.warden.helper_with_fakes import (
     DAY_S,
     OWN_ADDRESS,

@@ -7,10 +7,11 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
+from privhelper.bounds import LOOPBACK
 from tests.unit.warden.helper_with_fakes import DAY_S, OWN_ADDRESS, OWNED, PINNED, A, B, Helper, line, peer, signed
 from wesher.common.config.names import parse_aliases
 from wesher.warden.options import AcceptedSubnet
-from wesher.warden.rules import LOOPBACK, HostsVerdict, PeerVerdict
+from wesher.warden.rules import HostsVerdict, PeerVerdict
 
 OFFICE = ip_network("192.168.7.0/24")
 NAS = ip_address("192.168.7.20")

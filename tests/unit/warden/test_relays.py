@@ -7,10 +7,10 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from tests.unit.warden.helper_with_fakes import DAY_S, OWN_ADDRESS, A, B, C, Helper
 from wesher.warden.protocol import LEARNED, Op, Peer
-from wesher.warden.rules import LOOPBACK, PeerVerdict, Surroundings
+from wesher.warden.rules import PeerVerdict, Surroundings
 
 ROAMED = ip_address("198.51.100.7")
 HIDDEN = replace(A, endpoint=LEARNED)

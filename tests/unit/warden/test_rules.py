@@ -16,7 +16,7 @@ from nacl.bindings import crypto_scalarmult
 from nacl.exceptions import RuntimeError as SodiumError
 from nacl.public import PrivateKey
 
-from privhelper.bounds import Address, Network, is_foreign_unicast
+from privhelper.bounds import Address, Network, is_foreign_unicast, is_nat_endpoint
 from tests.lab.owner import Owner
 from tests.unit.warden.helper_with_fakes import NET, OWN_ADDRESS, OWN_KEY, PINNED, Helper
 from tests.unit.warden.strategies import keys
@@ -32,7 +32,6 @@ from wesher.warden.rules import (
     Surroundings,
     add_suffix,
     is_low_order,
-    is_nat_endpoint,
     judge_host_name,
     judge_name,
 )

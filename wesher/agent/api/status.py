@@ -18,7 +18,7 @@ from dataclasses import asdict, replace
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from wesher.agent.helper.session import HelperSession
 from wesher.agent.mesh.ownership import Ownership
 from wesher.agent.mesh.peer_selection import Refusal
@@ -41,7 +41,6 @@ from wesher.common.wording.faults import Fault, read_fault
 from wesher.version import VERSION
 from wesher.warden.owner import get_token_prefix_length
 from wesher.warden.protocol import Peer
-from wesher.warden.rules import LOOPBACK
 
 if TYPE_CHECKING:
     from wesher.agent.swim.waiting_list import WaitingNode

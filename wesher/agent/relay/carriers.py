@@ -23,7 +23,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from privhelper.bounds import Address, is_foreign_unicast
+from privhelper.bounds import LOOPBACK, Address, is_foreign_unicast
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.carrier_admission import GRACE_S, MAX_NONCES, HandshakeLimit, Standing, find_surplus
 from wesher.agent.mesh.carrier_format import (
@@ -42,7 +42,6 @@ from wesher.common.host.peer_status import PeerStatus
 from wesher.common.wire.errors import WireError
 from wesher.common.wire.keyring import Keyring
 from wesher.warden.protocol import Peer
-from wesher.warden.rules import LOOPBACK
 
 _MAX_UNSENT_BYTES: Final = 32 * 1024
 """The bytes that may wait to be sent on a connection, in the agent and again in the kernel. Beyond that, packets are

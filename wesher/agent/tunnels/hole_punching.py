@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Final
 
+from privhelper.bounds import is_nat_endpoint
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.traversal import liveness
 from wesher.agent.mesh.traversal.attempts import MAX_PAUSE_S, MIN_INTERVAL_S, PROBING_S, Attempt, RelayReason, Schedule
@@ -37,7 +38,6 @@ from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.wire.endpoint import Endpoint
 from wesher.warden.protocol import Peer
-from wesher.warden.rules import is_nat_endpoint
 
 REPEAT_INTERVAL_S: Final = 0.5
 MAX_REPEATS: Final = 8  # for each step of the negotiation; the longest takes three round trips to the relay
@@ -367,9 +367,9 @@ class HolePuncher:
         pinned = self._local_node.session.pinned
         endpoints: dict[int, Endpoint] = {}
         ipv6 = find_ipv6_sender()
-        if ipv6 is not None and is_nat_endpoint(pinned, ipv6, pinned.wireguard_port):
+        if ipv6 is not None and is_nat_endpoint(pinned.overlay_net, ipv6, pinned.wireguard_port):
             endpoints[ipv6.version] = Endpoint(ipv6, pinned.wireguard_port)
-        if pair.located is not None and is_nat_endpoint(pinned, *pair.located):
+        if pair.located is not None and is_nat_endpoint(pinned.overlay_net, *pair.located):
             endpoints[pair.located.ip.version] = pair.located
 
         # Offer no IPv4 endpoint if the router forwards WireGuard's port to another node, N. This node's packets to the
@@ -388,7 +388,7 @@ class HolePuncher:
         by removing the peer, which ends the session."""
         session = self._local_node.session
         is_routed = find_source_address(endpoint.ip) != session.address  # not into a tunnel
-        return is_nat_endpoint(session.pinned, *endpoint) and is_routed and not is_of_this_host(endpoint.ip)
+        return is_nat_endpoint(session.pinned.overlay_net, *endpoint) and is_routed and not is_of_this_host(endpoint.ip)
 
     # --- a direct path
 

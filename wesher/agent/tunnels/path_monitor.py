@@ -21,7 +21,7 @@ from ipaddress import ip_address
 from math import inf
 from typing import Final
 
-from privhelper.bounds import Address
+from privhelper.bounds import Address, is_nat_endpoint
 from wesher.agent.discovery.member_addresses import MemberAddresses
 from wesher.agent.helper.client import HelperClient
 from wesher.agent.local_node import LocalNode
@@ -42,7 +42,7 @@ from wesher.common.metadata.node import decode_or_none, is_hidden, read_overlay_
 from wesher.common.wire.endpoint import Endpoint, is_private, is_same_link
 from wesher.common.wire.messages import NodeState
 from wesher.warden.protocol import LEARNED, Peer
-from wesher.warden.rules import is_carried, is_nat_endpoint, needs_certificate
+from wesher.warden.rules import is_carried, needs_certificate
 
 KEEPALIVE_INTERVAL_S: Final = 25.0
 """Most routers forget a UDP flow after 30 s."""
@@ -114,7 +114,7 @@ class PathMonitor:
 
         self._paths = Paths(
             pinned.public_key,
-            partial(is_nat_endpoint, pinned),
+            partial(is_nat_endpoint, pinned.overlay_net),
             self._rank_relay,
             node.get_lag,
             node.estimate_round_trip,

@@ -14,7 +14,7 @@ from ipaddress import ip_network
 from math import inf
 from typing import Final, NamedTuple
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from wesher.agent.dialler import HangUp
 from wesher.agent.helper.client import HelperClient, HelperGone, PinnedPolicy
 from wesher.agent.local_node import LocalNode
@@ -42,7 +42,6 @@ from wesher.common.wire.extensions import (
 from wesher.common.wire.view_query import make_handshake_reports
 from wesher.common.wording.faults import Fault
 from wesher.warden.protocol import LEARNED, Peer
-from wesher.warden.rules import LOOPBACK
 
 MIN_READ_INTERVAL_S: Final = 1.0
 """Keeps members from tying up the helper with requests for reports."""

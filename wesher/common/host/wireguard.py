@@ -1,4 +1,4 @@
-"""Parsing WireGuard's description of its peers, which the helper passes on as it is (privhelper/wireguard.py)."""
+"""Parsing WireGuard's description of its peers, which the helper passes on as it is (privhelper/commands.py)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from socket import AF_INET, AF_INET6, inet_pton
 from typing import Final
 
-from privhelper import wireguard
+from privhelper import wireguard_kernel
 from privhelper.bounds import Address
 from privhelper.netlink import attributes, each_attribute, unpack_int
 from wesher.common.host.peer_status import PeerStatus
@@ -72,28 +72,28 @@ def _parse_element(element: bytes, /) -> PeerStatus:
     peer = attributes(element)
     endpoint: Address | None = None
     port = 0
-    if wireguard.ENDPOINT in peer:
-        endpoint, port = _unpack_endpoint(peer[wireguard.ENDPOINT])
+    if wireguard_kernel.ENDPOINT in peer:
+        endpoint, port = _unpack_endpoint(peer[wireguard_kernel.ENDPOINT])
 
-    networks = (attributes(network) for _, network in each_attribute(peer.get(wireguard.ALLOWED_IPS, b"")))
+    networks = (attributes(network) for _, network in each_attribute(peer.get(wireguard_kernel.ALLOWED_IPS, b"")))
     return PeerStatus(
-        public_key=peer[wireguard.PEER_KEY],
+        public_key=peer[wireguard_kernel.PEER_KEY],
         endpoint=endpoint,
         port=port,
         last_handshake=unpack_int(peer.get(_LAST_HANDSHAKE, b"")[:8]),  # the seconds of a timespec
         rx_bytes=unpack_int(peer.get(_RX_BYTES, b"")),
         tx_bytes=unpack_int(peer.get(_TX_BYTES, b"")),
-        keepalive_s=unpack_int(peer.get(wireguard.KEEPALIVE, b"")),
+        keepalive_s=unpack_int(peer.get(wireguard_kernel.KEEPALIVE, b"")),
         allowed_ips=frozenset(
-            (ip_address(network[wireguard.IP_ADDRESS]), unpack_int(network[wireguard.IP_PREFIX]))
+            (ip_address(network[wireguard_kernel.IP_ADDRESS]), unpack_int(network[wireguard_kernel.IP_PREFIX]))
             for network in networks
         ),
     )
 
 
 def _unpack_endpoint(sockaddr: bytes) -> tuple[Address, int]:
-    version = 4 if len(sockaddr) == wireguard.SOCKADDR[4].size else 6
-    _, port, address = wireguard.SOCKADDR[version].unpack(sockaddr)
+    version = 4 if len(sockaddr) == wireguard_kernel.SOCKADDR[4].size else 6
+    _, port, address = wireguard_kernel.SOCKADDR[version].unpack(sockaddr)
     return ip_address(address), int.from_bytes(port, "big")
 
 

@@ -7,9 +7,9 @@ The firewall is the guard (guard.py) and, unless wesher-egress.service loads tha
     owned       `nft flush ruleset`       with the netlink socket that owns it; this takes Linux 5.12
     lasting     a crash or a stop         with a flush, or with `wesher leave`
 
-systemd keeps the owning socket, also across restarts. Without systemd, or if it won't take the socket, the keeper does
-(keeper.py), which also restores the lasting copy after a flush. A service that has no keeper restores it when its
-helper exits (`restore_lasting_copy`). The helper never gets the socket, unless it needs one for access rules anyway.
+systemd keeps the owning socket, also across restarts. Without systemd, or if it won't take the socket, the helper does,
+and as the *keeper* it also restores the lasting copy after a flush (privhelper/keeper.py). A service without a keeper
+restores it when its helper exits (`restore_lasting_copy`). The warden never gets the socket.
 
 The flag `persist` would make one copy do. But a ruleset that is saved with such a table can fail to load, and leave the
 host without its own firewall. The table of the access rules does have it, so with an nft that saves the flag, a node
@@ -18,37 +18,27 @@ with rules always has a keeper.
 
 from __future__ import annotations
 
-import json
-import os
 import socket
-import sys
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Final
 
 from privhelper.access import commit
 from privhelper.netlink import Change, Netlink, connect
-from privhelper.sandbox import NET_ADMIN
 from wesher.common.host import nftables as nft
-from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
+from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.nftables import TableFlag
-from wesher.common.host.programs import BASE_ENVIRONMENT
-from wesher.common.host.syscalls import make_memfd
-from wesher.common.host.users import Credentials
 from wesher.common.output import messages
 from wesher.common.wording.faults import Fault
-from wesher.launcher.firewall import answers, keeper
+from wesher.launcher.firewall import answers
 from wesher.launcher.firewall import guard as guard_rules
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.names import RESTORED_CHAIN, name_lasting_table, name_owned_table
 from wesher.launcher.firewall.removal import delete_copy
 from wesher.launcher.sandbox import egress as egress_rules
 from wesher.launcher.sandbox.egress import Egress
-from wesher.launcher.sandbox.landlock import Grants
-from wesher.launcher.sandbox.prepare import prepare_sandbox
-from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.sockets import store_socket
-from wesher.launcher.spawn import LaunchError, block_signals, open_dev_null, spawn
+from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.access_names import name_table
 from wesher.warden.service_manager import ServiceManager
 
@@ -56,11 +46,21 @@ STORED_FD_NAME: Final = "access"  # the same socket owns the table of the access
 
 
 @dataclass(frozen=True, slots=True)
+class KeeperJob:
+    """The `owner` socket that the helper is to hold, and the arguments of its `Keeper`."""
+
+    owner: socket.socket
+    table: str
+    restoration: list[Change]
+    stale_table: str
+
+
+@dataclass(frozen=True, slots=True)
 class Firewall:
     """What `load_firewall` has achieved."""
 
     stored: socket.socket | None = None  # the netfilter socket that systemd is known to keep
-    lifeline: int | None = None  # a file descriptor that the helper must hold open, to keep the keeper running
+    keeper: KeeperJob | None = None
     table: str = ""  # the copy that must exist while the helper runs
     egress: Egress | None = None  # what the agent is confined to
     failure: str = ""  # why there is no firewall
@@ -69,8 +69,6 @@ class Firewall:
 def load_firewall(
     guard: Guard,
     egress: Egress | None,
-    helper: Credentials,
-    sandbox_mode: str,
     *,
     manager: ServiceManager | None = None,
     stored: socket.socket | None = None,
@@ -78,8 +76,7 @@ def load_firewall(
     """Load both copies, and see to it that the owning socket stays open.
 
     `manager` is the service manager, if it will start another helper after this one, and `stored` is the socket that it
-    has kept from the last. If the kernel refuses the rules, this warns, or with access rules raises LaunchError. It
-    raises NoSandbox if the keeper's sandbox can't be built.
+    has kept from the last. If the kernel refuses the rules, this warns, or with access rules raises LaunchError.
     """
     interface = guard.pinned.interface
     lasting_table = name_lasting_table(interface)
@@ -90,7 +87,7 @@ def load_firewall(
 
         owned_table = ""
         if nft.can_own_tables():
-            # The name is unique, because the last keeper may still own a table for a moment.
+            # The name is unique, because the last helper may still own a table for a moment.
             owned_table = name_owned_table(interface, netfilter.port)
             changes = _list_changes(guard, egress, owned_table, TableFlag.OWNER, has_bridge_table=has_bridge_table)
             commit(netfilter, changes)
@@ -105,14 +102,14 @@ def load_firewall(
     if stored is None and manager is not None and store_socket(manager, owner, STORED_FD_NAME):
         stored = owner
 
-    lifeline = None
+    keeper = None
     if stored is None or not owned_table or may_rules_be_copied:
         restoration = list(_list_changes(guard, egress, lasting_table, TableFlag(0), has_bridge_table=has_bridge_table))
         if not owned_table:  # then a flush opens a gap, of which `status --check` has to know
             restoration.append(nft.add_chain(lasting_table, RESTORED_CHAIN))
         stale_table = name_table(interface).rstrip() if guard.pinned.allow else ""
-        lifeline = _start_keeper(lasting_table, restoration, stale_table, owner, helper, sandbox_mode)
-    return Firewall(stored, lifeline, owned_table or lasting_table, egress)
+        keeper = KeeperJob(owner, lasting_table, restoration, stale_table)
+    return Firewall(stored, keeper, owned_table or lasting_table, egress)
 
 
 def restore_lasting_copy(interface: str, owned_table: str) -> bool:
@@ -160,36 +157,3 @@ def _list_changes(
     if has_bridge_table:
         bridge_chains = guard_rules.list_bridge_chains(guard, own_addresses)
         yield from nft.move_to_family(nft.Family.BRIDGE, nft.replace_table(table, flags, bridge_chains))
-
-
-def _start_keeper(
-    table: str, restoration: list[Change], stale_table: str, owner: socket.socket, user: Credentials, sandbox_mode: str
-) -> int:
-    """Start the keeper, and return the file descriptor whose closing makes it exit."""
-    prepared = prepare_sandbox(sandbox_mode, HELPER_PROFILE, Grants())
-    configuration = {
-        "table": table,
-        "stale_table": stale_table,
-        "changes": [(change.kind, change.body.hex(), change.flags) for change in restoration],
-        "sandbox": asdict(prepared.to_sandbox(keeper.FIRST_SANDBOX_FD)),
-    }
-
-    def before_exec() -> None:
-        os.setsid()
-        block_signals()  # permanently: it must not exit before the helper
-        user.assume([NET_ADMIN])
-
-    reader, lifeline = os.pipe()
-    fds = [
-        reader,
-        open_dev_null(),
-        open_dev_null(),
-        make_memfd("wesher-keeper", json.dumps(configuration).encode("ascii")),
-        connect(NETLINK_NETFILTER).detach(),
-        connect(NETLINK_NETFILTER, NFTABLES_GROUP).detach(),
-        *prepared.list_fds(),
-    ]
-    spawn([sys.executable, "-I", "-m", keeper.__name__], BASE_ENVIRONMENT, [*fds, owner.fileno()], before_exec)
-    for fd in fds:
-        os.close(fd)
-    return lifeline

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Final
 
 from wesher.common.config.agent import FIRST_SOCKET_FD, AgentConfig
@@ -57,6 +57,6 @@ def add_sandbox_to_config(config: AgentConfig, prepared: PreparedSandbox, socket
     return replace(
         config,
         socket_count=socket_count,
-        prepared_sandbox=asdict(prepared.to_sandbox(FIRST_SOCKET_FD + socket_count)),
+        prepared_sandbox=prepared.to_sandbox(FIRST_SOCKET_FD + socket_count)._asdict(),
         sandbox_remark=prepared.remark if config.has_separate_helper else None,
     )

@@ -35,7 +35,7 @@ from ipaddress import ip_address, ip_network
 from socket import IPPROTO_TCP, IPPROTO_UDP
 from typing import Final
 
-from privhelper.bounds import Network
+from privhelper.bounds import LOOPBACK, MIN_NAT_PORT, Network
 from privhelper.netlink import Change
 from wesher.common.config.destinations import Destination
 from wesher.common.config.options import DISCARD_PORT, DNS_PORT
@@ -43,7 +43,6 @@ from wesher.common.dns.files import read_upstreams
 from wesher.common.host import nftables as nft
 from wesher.common.host.nftables import Chain, Comparison, Hook
 from wesher.common.host.users import Credentials, act_as
-from wesher.warden.rules import LOOPBACK, MIN_NAT_PORT
 
 METADATA_SERVICES: Final = (
     ip_network("169.254.0.0/16"),  # most clouds

@@ -4,7 +4,7 @@ A call that matches no rule kills the process with SIGSYS. Calls that libraries 
 instead. The kernel compares arguments as 64-bit numbers and reads no memory, so no rule can check what a pointer points
 to. tests/hostile tries every system call number.
 
-The profiles of the agent and the helper are made for glibc, and .ci/with-newest-libc tries them with its latest
+The profiles of our own processes are made for glibc, and .ci/with-newest-libc tries them with its latest
 version. musl's resolver needs bind(2), with which a hostile agent could take a port.
 
 wireguard-go, the shell and cat belong to other projects, and their calls change with each release. For them, an
@@ -114,7 +114,7 @@ _NO_PATH: Final = _make_rules(
     "open openat openat2 creat access faccessat faccessat2 readlink readlinkat", error_number=errno.EPERM
 )
 
-HELPER_PROFILE: Final[Profile] = (
+_WITH_OPEN_FILES_ONLY: Final = (
     *_OWN_PROCESS,
     *_MEMORY,
     *_STREAMS,
@@ -123,16 +123,27 @@ HELPER_PROFILE: Final[Profile] = (
     *_FLAGS,
     *_NO_SOCKET,
     *_NO_PATH,  # not fatal, because Python looks for source lines when it prints a traceback
-    # For the agent, netlink and the UAPI. Without recvmsg, the helper can't receive a file descriptor.
-    *_make_rules("recvfrom sendto sendmsg accept accept4 shutdown getsockname getpeername poll ppoll"),
+    *_make_rules("stat lstat newfstatat statx"),  # for those too, and to see whether the hosts file was replaced
+    *_make_rules("recvfrom sendto shutdown poll ppoll"),  # without recvmsg, no file descriptor can be received
+    *_make_rules("pread64 pwrite64 fsync fdatasync"),
+)
+
+HELPER_PROFILE: Final[Profile] = (
+    *_WITH_OPEN_FILES_ONLY,
+    *_make_rules("ftruncate"),
+    *_make_rules_by_value("fcntl", 1, (fcntl.F_OFD_SETLK,)),
+)
+"""The helper only uses what is already open: netlink, the UAPI socket, the warden's connection and the hosts file."""
+
+WARDEN_PROFILE: Final[Profile] = (
+    *_WITH_OPEN_FILES_ONLY,
+    *_make_rules("accept accept4 getsockname getpeername"),
     *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_PEERCRED)),
     *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", SO_PASSRIGHTS)),
-    *_make_rules("stat lstat newfstatat statx"),  # whether the hosts file was replaced
-    *_make_rules("pread64 pwrite64 ftruncate fsync fdatasync"),  # the hosts file
-    *_make_rules_by_value("fcntl", 1, (fcntl.F_OFD_SETLK,)),
+    *_make_rules("sendmsg"),  # for the service manager
     *_make_rules("wait4"),  # to reap its children on exit
 )
-"""The helper only uses what is already open: netlink, the UAPI socket, the agent's connection and the hosts file."""
+"""So does the warden: the connections to the agent and the helper, rtnetlink, and its records."""
 
 AGENT_PROFILE: Final[Profile] = (
     *_OWN_PROCESS,

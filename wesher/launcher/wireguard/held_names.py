@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from privhelper import rtnetlink
-from privhelper.bounds import Address, Network
+from privhelper.bounds import LOOPBACK, Address, Network
 from privhelper.hosts import MAX_FILE, HostsFile, make_banner
 from privhelper.netlink import Netlink, attributes
 from wesher.common.dns.files import parse_hosts
@@ -23,10 +23,11 @@ from wesher.launcher.wireguard.blocking import locate_names_record
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.launcher.wireguard.unblocking import read_blocked
 from wesher.warden import dumps
+from wesher.warden.hosts import ManagedHosts, identify
 from wesher.warden.names import Names
 from wesher.warden.options import Pinned
 from wesher.warden.record import MAX_LINES, NAMES_LINE_BYTES, Record
-from wesher.warden.rules import LOOPBACK, covers
+from wesher.warden.rules import covers
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +78,11 @@ def restore_names(pinned: Pinned, key_dir: str) -> bool:
         open(os.open(locate_names_record(key_dir, pinned.interface), flags), "rb") as record,
         open(pinned.hosts_file, "r+b", buffering=0) as file,
     ):
-        hosts = HostsFile(file.fileno(), pinned.hosts_file, make_banner(pinned.interface), socket.gethostname())
+        banner = make_banner(pinned.interface)
+        identity = identify(os.fstat(file.fileno()))
+        hosts = ManagedHosts(
+            HostsFile(file.fileno(), banner), pinned.hosts_file, identity, banner, socket.gethostname()
+        )
         names = Names(pinned, hosts, Record(record.fileno(), NAMES_LINE_BYTES))
 
         unblocked_addresses = names.entries.keys() - blocked
@@ -138,7 +143,7 @@ def erase_from_record(key_dir: str, interface: str, address: Address) -> bool:
 def disable_line(interface: str, written: WrittenName) -> None:
     """Turn the line into a comment, which the helper cuts out with its next change. Raises OSError."""
     with open(written.path, "r+b", 0) as file:
-        HostsFile(file.fileno(), written.path, make_banner(interface)).disable(written.address)
+        HostsFile(file.fileno(), make_banner(interface)).disable(written.address)
 
 
 def disable_lines_outside(pinned: Pinned, hosts_fd: int) -> None:
@@ -148,7 +153,7 @@ def disable_lines_outside(pinned: Pinned, hosts_fd: int) -> None:
     named_hosts = {alias.address for alias in pinned.aliases if alias.address and covers(subnets, alias.address)}
     with suppress(OSError):
         content = os.pread(hosts_fd, min(os.fstat(hosts_fd).st_size, MAX_FILE), 0).decode("ascii", "replace")
-        hosts = HostsFile(hosts_fd, pinned.hosts_file, make_banner(pinned.interface))
+        hosts = HostsFile(hosts_fd, make_banner(pinned.interface))
         for address in parse_hosts(content, pinned.interface).values():
             if address not in pinned.overlay_net and address not in named_hosts and address != LOOPBACK:
                 hosts.disable(address)

@@ -10,7 +10,8 @@ from ipaddress import ip_network
 
 from privhelper.bounds import Address, Network
 from privhelper.netlink import Netlink
-from privhelper.wireguard import Device, KernelDevice, UserspaceDevice
+from privhelper.wireguard_go import UserspaceDevice
+from privhelper.wireguard_kernel import KernelDevice
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import parse_peers
 from wesher.launcher.wireguard.link import WireGuardLink
@@ -87,8 +88,8 @@ def _choose_own_address(link_addresses: Iterable[Address], net: Network) -> Addr
     return min(link_addresses, key=lambda address: (address not in net, address.packed), default=None)
 
 
-def _open_device(generic: Netlink | None, pinned: Pinned, link: WireGuardLink) -> Device:
+def _open_device(generic: Netlink | None, pinned: Pinned, link: WireGuardLink) -> KernelDevice | UserspaceDevice:
     if generic is not None:
-        return KernelDevice(generic, link.family, link.index, pinned, link.public_key)
+        return KernelDevice(generic, link.family, link.index, pinned.wireguard_port, pinned.keepalive, link.public_key)
     assert link.uapi is not None  # noqa: S101 - there is one or the other
-    return UserspaceDevice(link.uapi, pinned)
+    return UserspaceDevice(link.uapi, pinned.wireguard_port, pinned.keepalive)

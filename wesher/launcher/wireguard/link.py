@@ -19,6 +19,7 @@ from typing import Final
 
 from privhelper.bounds import Address
 from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect, u32, unpack_int
+from privhelper.routing import ALIAS
 from privhelper.rtnetlink import (
     DELETE_LINK,
     GET_ROUTE,
@@ -31,14 +32,15 @@ from privhelper.rtnetlink import (
     RTA_TABLE,
     RTA_UID,
 )
-from privhelper.wireguard import LISTEN_PORT, PEERS, PRIVATE_KEY, PUBLIC_KEY, UserspaceDevice, read_device
+from privhelper.wireguard_go import UserspaceDevice
+from privhelper.wireguard_kernel import LISTEN_PORT, PEERS, PRIVATE_KEY, PUBLIC_KEY, read_device
 from wesher.common.dns.files import RESOLV_CONF, read_nameservers
 from wesher.common.host.processes import list_processes
 from wesher.common.host.wireguard import Backend
 from wesher.common.wording.faults import Fault
 from wesher.warden.addressing import derive
 from wesher.warden.dumps import HostLink, read_links
-from wesher.warden.host_networks import ALIAS, HostNetworks
+from wesher.warden.host_networks import HostNetworks
 from wesher.warden.options import Pinned
 from wesher.warden.routes import RULE_PRIORITY, is_own_rule
 
@@ -203,7 +205,7 @@ def read_host_resolvers() -> Sequence[Address]:
 
 def read_userspace_device(uapi: socket.socket, pinned: Pinned) -> tuple[int, bytes]:
     """Return the port and the private key (b"" for none) of the wireguard-go behind `uapi`. Raises OSError."""
-    device, _ = UserspaceDevice(uapi, pinned).read_sections()
+    device, _ = UserspaceDevice(uapi, pinned.wireguard_port, pinned.keepalive).read_sections()
     port = int(device.get(b"listen_port", b"0"))
     private_key = bytes.fromhex(device.get(b"private_key", b"").decode("ascii"))
     return port, private_key

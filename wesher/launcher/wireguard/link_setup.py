@@ -18,12 +18,12 @@ from typing import Final
 from nacl.public import PrivateKey
 from pyroute2 import IPRoute, NetlinkError, WireGuard
 
-from privhelper.rtnetlink import MAIN_TABLE
-from privhelper.wireguard import UserspaceDevice
+from privhelper.bounds import MAIN_TABLE
+from privhelper.routing import ALIAS
+from privhelper.wireguard_go import UserspaceDevice
 from wesher.common.host.wireguard import Backend
 from wesher.common.wording.faults import Fault
 from wesher.launcher.wireguard.link import WIREGUARD, WireGuardLink, read_userspace_device
-from wesher.warden.host_networks import ALIAS
 from wesher.warden.options import Pinned
 
 NO_LINK_LOCAL_ADDRESS: Final = {"attrs": [("AF_INET6", {"attrs": [("IFLA_INET6_ADDR_GEN_MODE", 1)]})]}
@@ -82,7 +82,7 @@ def take_over_userspace_link(
         index = configure_link(routing, pinned)
         empty_link(routing, index)
 
-        device = UserspaceDevice(uapi, pinned)
+        device = UserspaceDevice(uapi, pinned.wireguard_port, pinned.keepalive)
         device.clear()
         device.exchange("set=1", f"private_key={private.hex()}", f"listen_port={pinned.wireguard_port}")
         routing.link("set", index=index, state="up")

@@ -24,8 +24,9 @@ from typing import Final, NamedTuple
 
 from privhelper import rtnetlink as rt
 from privhelper.access import commit
-from privhelper.bounds import Address, Network
+from privhelper.bounds import LOCAL_USE_TABLE, MAIN_TABLE, SUBNET_TABLE, Address, Network
 from privhelper.netlink import CREATE, FAMILY, MAX_DATAGRAM, Netlink, attribute, attributes, connect, u32, unpack_int
+from privhelper.routing import ALIAS, ALREADY_GONE
 from privhelper.sandbox import NET_ADMIN, drop_privileges
 from wesher.common.host import nftables as nft
 from wesher.common.host.clock import monotonic, uptime
@@ -35,10 +36,9 @@ from wesher.common.output.messages import CommandError
 from wesher.launcher.firewall.answers import PERMIT_PRIORITY
 from wesher.launcher.wireguard.link import open_rtnetlink
 from wesher.warden import dumps
-from wesher.warden.host_networks import ALIAS, GROUPS, SUBNET_TABLE
+from wesher.warden.host_networks import GROUPS
 from wesher.warden.options import intersect
-from wesher.warden.routes import ALREADY_GONE
-from wesher.warden.subnet_rules import ANSWER_MARK, LOCAL_USE_TABLE
+from wesher.warden.subnet_rules import ANSWER_MARK
 
 _GET_NEIGHBOUR: Final = 30
 _NEIGHBOUR: Final = struct.Struct("=BxxxiHBB")  # struct ndmsg: family, link, state, flags, type
@@ -218,7 +218,7 @@ def _undo(routing: Netlink, netfilter: Netlink, table: str, routes: Sequence[_Ro
 def _survey(routing: Netlink, parts: Sequence[Network]) -> _Place:
     """Find the route that each part would take without the mesh, and what identifies the networks of those routes."""
     tunnels = {link.index for link in dumps.read_links(routing) if link.alias == ALIAS}
-    host_routes = [route for route in _read_routes(routing, rt.MAIN_TABLE) if route.link not in tunnels]
+    host_routes = [route for route in _read_routes(routing, MAIN_TABLE) if route.link not in tunnels]
 
     routes = []
     for part in parts:

@@ -1,4 +1,4 @@
-"""The socket on which the kernel tells the helper about changes to this host's networks."""
+"""The socket on which the kernel tells the warden about changes to this host's networks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from wesher.launcher import bpf
 from wesher.warden.host_networks import GROUPS
 
 RECEIVE_BUFFER_BYTES: Final = 4 << 20
-"""A router's notifications come in thousands. If one is lost, the helper has to read all networks again."""
+"""A router's notifications come in thousands. If one is lost, the warden has to read all networks again."""
 
 _SO_ATTACH_FILTER: Final = 26
 _SO_RCVBUFFORCE: Final = 33
@@ -23,7 +23,7 @@ _WHOLE_PACKET: Final = 0xFFFF_FFFF
 
 def subscribe_to_changes(routing: Netlink) -> socket.socket:
     """Return a netlink socket that receives the kernel's notifications, except about routes that were changed through
-    `routing`. The helper would only read and ignore those, two for each new peer."""
+    `routing`, the helper's socket. The warden would only read and ignore those, two for each new peer."""
     changes = connect(socket.NETLINK_ROUTE, GROUPS)
     changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # capped by net.core.rmem_max
     with suppress(PermissionError):  # root in an unprivileged container can't exceed the cap

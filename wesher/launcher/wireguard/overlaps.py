@@ -9,9 +9,10 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper import rtnetlink
-from privhelper.bounds import Address, Network
+from privhelper.bounds import LOCAL_TABLE, MAIN_TABLE, Address, Network
 from privhelper.netlink import FAMILY, attribute, attributes
-from privhelper.rtnetlink import MAIN_TABLE, UNICAST, as_network
+from privhelper.routing import ALIAS
+from privhelper.rtnetlink import UNICAST, as_network
 from wesher.common.config.settings import Settings
 from wesher.common.host.addresses import is_of_this_host
 from wesher.common.service.running_helper import find_helper
@@ -19,7 +20,7 @@ from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.launcher.wireguard.link import find_route_interface, open_rtnetlink
 from wesher.launcher.wireguard.local_use import list_parts_in_use
 from wesher.warden import dumps
-from wesher.warden.host_networks import ALIAS, HostNetworks, find_local_networks, read_networks
+from wesher.warden.host_networks import HostNetworks, find_local_networks, read_networks
 from wesher.warden.options import intersect
 from wesher.warden.rules import covers
 
@@ -110,7 +111,7 @@ def find_diverted_own_addresses(interface: str) -> list[Diagnosis]:
     subnets = SubnetSettings.of_helper(interface).accepted
     host = _read_host(ip_network("0.0.0.0/32"))  # the routes that deliver to this host are always among its routes
     tunnels = {link.index for link in host.links if link.name == interface}
-    in_local_table = {route.destination for route in host.routes if route.table == rtnetlink.LOCAL_TABLE}
+    in_local_table = {route.destination for route in host.routes if route.table == LOCAL_TABLE}
 
     faults = []
     with closing(open_rtnetlink()) as routing:

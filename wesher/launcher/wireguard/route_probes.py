@@ -14,11 +14,12 @@ from contextlib import closing, suppress
 from typing import Final
 
 from privhelper import rtnetlink
-from privhelper.bounds import Address
+from privhelper.bounds import MAIN_TABLE, Address
 from privhelper.netlink import CREATE, attribute, attributes
+from privhelper.protocol import Rule
+from privhelper.routing import encode_selectors
 from wesher.common.config.options import DISCARD_PORT
 from wesher.launcher.wireguard.link import open_rtnetlink
-from wesher.warden.subnet_rules import Rule
 
 _DISCARD: Final = (DISCARD_PORT, DISCARD_PORT)
 _NOT_FOREIGN: Final = attribute(rtnetlink.FRA_PROTOCOL, bytes([rtnetlink.PROTOCOL_KERNEL]))  # so the helper stays put
@@ -28,8 +29,8 @@ def exempt_probes(client: Address) -> None:
     """Route the probes for `client` to its own network. Raises OSError."""
     with closing(open_rtnetlink()) as routing:
         to = rtnetlink.as_network(client)
-        rule = Rule(to, rtnetlink.MAIN_TABLE, protocol=socket.IPPROTO_UDP, destination_ports=_DISCARD)
-        routing.change(rtnetlink.NEW_RULE, rule.encode() + _NOT_FOREIGN, CREATE)  # without a priority, it comes first
+        rule = Rule(to, MAIN_TABLE, protocol=socket.IPPROTO_UDP, destination_ports=_DISCARD)
+        routing.change(rtnetlink.NEW_RULE, encode_selectors(rule) + _NOT_FOREIGN, CREATE)  # it comes first
 
 
 def remove_probe_exemptions() -> None:

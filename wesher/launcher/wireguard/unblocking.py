@@ -14,9 +14,10 @@ from contextlib import closing, suppress
 from typing import Final
 
 from privhelper import rtnetlink
-from privhelper.bounds import Address, Network
+from privhelper.bounds import SUBNET_TABLE, Address, Network
 from privhelper.hosts import make_banner
 from privhelper.netlink import Netlink, attribute, attributes, u32, unpack_int
+from privhelper.routing import ALIAS, ALREADY_GONE, SUBNET_BLOCKING_METRIC, SUBNET_TUNNEL_METRIC
 from privhelper.sandbox import NET_ADMIN
 from wesher.common.host.syscalls import open_pidfd, signal_pidfd
 from wesher.common.host.users import has_capability
@@ -26,7 +27,7 @@ from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import parse_arguments
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.warden import dumps, routes
-from wesher.warden.host_networks import ALIAS, SUBNET_METRIC, SUBNET_TABLE, instance_number, unpack_instance
+from wesher.warden.host_networks import SUBNET_METRIC, instance_number, unpack_instance
 from wesher.warden.options import Pinned
 
 _STOP_TIMEOUT_S: Final = 60.0
@@ -163,12 +164,12 @@ def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
 def _delete(routing: Netlink, kind: int, bodies: list[bytes]) -> None:
     """Delete routes or rules. The kernel's own descriptions of them are valid requests for that."""
     for body in bodies:
-        routing.change(kind, body, harmless=routes.ALREADY_GONE)
+        routing.change(kind, body, harmless=ALREADY_GONE)
 
 
 def _get_tunnelled_subnet(body: bytes, link: int) -> Network | None:
     """Return the subnet if `body` is the tunnel route of one through `link`, or else None."""
-    if attribute(rtnetlink.RTA_PRIORITY, u32(routes.SUBNET_TUNNEL_METRIC)) not in body:  # a router has a million routes
+    if attribute(rtnetlink.RTA_PRIORITY, u32(SUBNET_TUNNEL_METRIC)) not in body:  # a router has a million routes
         return None
     if unpack_int(attributes(body, rtnetlink.ROUTE.size).get(rtnetlink.RTA_OIF, b"")) != link:
         return None
@@ -182,7 +183,7 @@ def _get_blocked_destination(body: bytes, interface: str) -> Address | Network |
     route = attributes(body, rtnetlink.ROUTE.size)
     if unpack_instance(route) != instance_number(interface):
         return None
-    if unpack_int(route.get(rtnetlink.RTA_PRIORITY, b"")) == routes.SUBNET_BLOCKING_METRIC:
+    if unpack_int(route.get(rtnetlink.RTA_PRIORITY, b"")) == SUBNET_BLOCKING_METRIC:
         return rtnetlink.destination(body)
     return rtnetlink.destination(body).network_address
 
@@ -206,9 +207,7 @@ def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None)
 def _read_misplaced_routes(routing: Netlink, interface: str) -> list[bytes]:
     """Return the netlink messages of the routes to subnets that are marked as those of `interface`, and lie outside
     SUBNET_TABLE."""
-    metrics = [
-        attribute(rtnetlink.RTA_PRIORITY, u32(metric)) for metric in (SUBNET_METRIC, routes.SUBNET_BLOCKING_METRIC)
-    ]
+    metrics = [attribute(rtnetlink.RTA_PRIORITY, u32(metric)) for metric in (SUBNET_METRIC, SUBNET_BLOCKING_METRIC)]
 
     def select_misplaced(body: bytes) -> bytes | None:
         if not any(metric in body for metric in metrics):  # not parsed: a router has a million routes

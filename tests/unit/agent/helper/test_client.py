@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.wireguard import Reading
+from privhelper.protocol import Reading
 from tests.lab.owner import NET
 from tests.unit.agent.owned_node import in_event_loop, running
 from tests.unit.real_helper import OWN_KEY, OWNED, OWNER, PINNED, Helper, make_peer

@@ -20,9 +20,8 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from wesher.warden.protocol import LEARNED, Peer
-from wesher.warden.rules import LOOPBACK
 
 MAX_RELAYS_TRIED: Final = 3
 

@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from wesher.agent.mesh.paths.mtu import NarrowPaths
 from wesher.agent.mesh.paths.order import Path, Reach, RelayPeer, Relays
 from wesher.agent.mesh.paths.tunnel_rules import (
@@ -31,7 +31,6 @@ from wesher.agent.mesh.paths.tunnel_rules import (
 from wesher.agent.mesh.paths.tunnel_silence import Silence, Verdict
 from wesher.common.host.peer_status import PeerStatus
 from wesher.warden.protocol import Peer
-from wesher.warden.rules import LOOPBACK
 
 OPENING_DELAY_S: Final = 0.2
 """A hidden node waits this long before it opens the tunnel to another one, which usually knows it by then."""

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from math import floor, inf
 from typing import Final, NamedTuple
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from wesher.agent.mesh.paths.mtu import NarrowPaths
 from wesher.agent.mesh.paths.order import (
     LEARNED_PATH,
@@ -37,7 +37,6 @@ from wesher.agent.mesh.paths.tunnel_silence import BRIEF_PATIENCE_S, PATIENCE_S,
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.wire.endpoint import is_private
 from wesher.warden.protocol import LEARNED
-from wesher.warden.rules import LOOPBACK
 
 FIRST_PACKET_SPREAD_PER_PEER_S: Final = 0.005
 """What each peer adds to the longest random delay of a first packet, which spreads a thousand handshakes over 5 s. A

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from privhelper.bounds import LOOPBACK
 from tests.unit.agent.mesh.paths.path_model import (
     ANSWERING,
     HIDDEN,
@@ -25,7 +26,6 @@ from tests.unit.agent.mesh.paths.path_model import (
 from wesher.agent.mesh.paths.order import Path, Reach
 from wesher.agent.mesh.paths.tunnel_rules import FIRST_RETRY_DELAY_S, PATH_REST_S
 from wesher.agent.mesh.paths.tunnel_silence import BRIEF_PATIENCE_S, PATIENCE_S
-from wesher.warden.rules import LOOPBACK
 
 CARRIED = Path(LOOPBACK)
 LISTENING = ANSWERING._replace(working=None, tcp_addresses=[PUBLIC])

@@ -8,7 +8,7 @@ from math import inf
 
 import pytest
 
-from privhelper.bounds import Address
+from privhelper.bounds import LOOPBACK, Address
 from tests.unit.agent.mesh.paths.path_model import (
     ANSWERING,
     HIDDEN,
@@ -39,7 +39,6 @@ from wesher.agent.mesh.paths.tunnel_silence import (
     PATIENCE_S,
 )
 from wesher.warden.protocol import LEARNED, Peer
-from wesher.warden.rules import LOOPBACK
 
 ADVERTISING = ANSWERING._replace(working=None)
 NEIGHBOUR = HIDDEN._replace(working=LOCAL)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from privhelper.bounds import LOOPBACK
 from tests.unit.agent.mesh.paths.path_model import ANSWERING, HIDDEN, LOCAL, OTHER, PUBLIC, Node, make_relayed_node
 from wesher.agent.mesh.paths.order import Path
-from wesher.warden.rules import LOOPBACK
 
 
 def make_working_node(path: str, *, is_certified: bool = True) -> Node:

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from privhelper.bounds import LOOPBACK
 from tests.unit.agent.mesh.paths.path_model import (
     ANSWERING,
     HIDDEN,
@@ -29,7 +30,6 @@ from wesher.agent.mesh.paths.order import Path, Reach, RelayPeer
 from wesher.agent.mesh.paths.selection import Paths
 from wesher.agent.mesh.paths.tunnel_rules import Tunnel
 from wesher.warden.protocol import Peer
-from wesher.warden.rules import LOOPBACK
 
 
 def hear_news(node: Node, peer: Peer, random: Random) -> None:
