@@ -144,7 +144,7 @@ def pair(pairs: dict[str, Pair]) -> Pair:
 
 @pytest.mark.smoke
 def test_each_process_has_its_own_uid_and_only_its_capabilities(either: Pair) -> None:
-    """The agent has none, and helper and keeper have CAP_NET_ADMIN. None can get more, or is in a group of root."""
+    """Agent and warden have none, and the helper has CAP_NET_ADMIN. None can get more, or is in a group of root."""
     _, running = either
     found = all_of(running)
 
@@ -158,8 +158,9 @@ def test_each_process_has_its_own_uid_and_only_its_capabilities(either: Pair) ->
         assert name not in ours or fields["NoNewPrivs"] == "1"
     nothing = {"CapInh": 0, "CapPrm": 0, "CapEff": 0, "CapBnd": 0, "CapAmb": 0}
     helper, agent = capabilities(found["helper"]), capabilities(found["agent"])
-    assert nothing | {"CapPrm": NET_ADMIN, "CapEff": NET_ADMIN} == helper == capabilities(found["keeper"])
-    assert proc_status(found["keeper"])["Seccomp"] == "2"
+    assert nothing | {"CapPrm": NET_ADMIN, "CapEff": NET_ADMIN} == helper
+    assert nothing == capabilities(found["warden"])
+    assert proc_status(found["helper"])["Seccomp"] == proc_status(found["warden"])["Seccomp"] == "2"
     if "log process" in found:
         assert nothing == agent == capabilities(found["log process"])
         assert nothing == capabilities(found["wireguard-go"])
@@ -199,7 +200,7 @@ def test_no_process_has_the_operators_environment(either: Pair) -> None:
     _, running = either
     pids = all_of(running)
 
-    checked_processes = ("helper", "agent", "log process") if "log process" in pids else ("agent",)
+    checked_processes = ("helper", "warden", "agent", "log process") if "log process" in pids else ("helper", "agent")
     for name in checked_processes:
         entries = Path(f"/proc/{pids[name]}/environ").read_bytes().split(b"\0")
         names = {entry.partition(b"=")[0].decode() for entry in entries if entry}
@@ -208,11 +209,11 @@ def test_no_process_has_the_operators_environment(either: Pair) -> None:
 
 @pytest.mark.guards("T-29")
 def test_only_root_can_read_memory_and_descriptors_of_agent_and_helper(either: Pair) -> None:
-    """Both processes are non-dumpable. Therefore /proc shows these things only to root, not even to their own uid."""
+    """All three processes are non-dumpable. Therefore /proc shows these things only to root, not even to their own uid."""
     node, running = either
 
     for name, pid in all_of(running).items():
-        if name not in ("agent", "helper"):
+        if name not in ("agent", "warden", "helper"):
             continue
         assert os.stat(f"/proc/{pid}/mem").st_uid == 0
         inner = proc_status(pid)["NSpid"].split()[-1]
@@ -232,7 +233,7 @@ def test_the_agent_has_its_own_session_without_a_terminal(pair: Pair) -> None:
 
 @pytest.mark.guards("T-22")
 def test_only_helper_and_wireguard_have_the_private_key(either: Pair) -> None:
-    """It is in no file, environment or argument list, and never in the agent's memory."""
+    """It is in no file, environment or argument list, and never in the memory of the agent or the warden."""
     node, running = either
     key = base64.b64decode(node.run("wg", "show", INTERFACE, "private-key").stdout)
     assert len(key) == 32
@@ -243,7 +244,8 @@ def test_only_helper_and_wireguard_have_the_private_key(either: Pair) -> None:
             assert not any(form in content for form in forms_of(key))
     for path, content in files_of(node):
         assert not any(form in content for form in forms_of(key)), path
-    assert not any(form in region for region in writable_memory(running.agent_pid) for form in forms_of(key))
+    for pid in (running.agent_pid, running.pid):
+        assert not any(form in region for region in writable_memory(pid) for form in forms_of(key))
     # The same search finds the cluster key, so this test can fail.
     assert any(CLUSTER_KEY in region for region in writable_memory(running.agent_pid))
 
@@ -271,7 +273,7 @@ def test_only_the_agent_and_its_state_file_have_the_cluster_key(make_lab: Callab
         for what in ("environ", "cmdline"):
             content = Path(f"/proc/{pid}/{what}").read_bytes()
             assert not has_cluster_key(content)
-    for name in ("helper", "wireguard-go", "log process", "keeper"):
+    for name in ("helper", "wireguard-go", "log process", "warden"):
         pid = all_of(daemon)[name]
         assert not any(has_cluster_key(region) for region in writable_memory(pid)), name
 
@@ -284,7 +286,7 @@ def test_only_the_agent_and_its_state_file_have_the_cluster_key(make_lab: Callab
 
 
 @pytest.mark.guards("C-75")
-@pytest.mark.parametrize("victim", ["helper", "agent", "wireguard-go"])
+@pytest.mark.parametrize("victim", ["warden", "helper", "agent", "wireguard-go"])
 def test_killing_one_process_ends_the_others_within_a_second(make_lab: Callable[[int], Lab], victim: str) -> None:
     """After SIGKILL, a process cannot inform the others. The link is gone too, and the names are held."""
     lab = make_lab(2)
@@ -296,7 +298,9 @@ def test_killing_one_process_ends_the_others_within_a_second(make_lab: Callable[
 
     until(lambda: all(map(is_gone, found.values())), 1, f"all end when the {victim} is killed")
     until(lambda: INTERFACE not in node.links(), 1, "the link is gone")
-    assert daemon.wait(5) == (-signal.SIGKILL if victim == "helper" else 1)
+    assert daemon.wait(5) == (-signal.SIGKILL if victim == "warden" else 1)
+    assert ("privileged process was killed by signal 9" in daemon.stderr_text()) == (victim == "helper")
+    assert victim != "helper" or "wireguard-go has exited" not in daemon.stderr_text()
     assert has_nothing_left(node, but_held={lab.nodes[1].name})
 
 
@@ -463,7 +467,7 @@ def test_an_agent_that_hangs_ends_and_is_logged_if_all_processes_get_sigterm(mak
     os.kill(agent, signal.SIGSTOP)
 
     found = all_of(daemon)
-    for name in ("log process", "wireguard-go", "helper"):
+    for name in ("log process", "wireguard-go", "helper", "warden"):
         os.kill(found[name], signal.SIGTERM)
 
     assert daemon.wait(40) == 1
@@ -477,8 +481,7 @@ def test_the_main_process_ends_last(make_lab: Callable[[int], Lab]) -> None:
     daemon = start(node)
     until(lambda: status(node), 10, "up")
     others = daemon.children()
-    del others[all_of(daemon)["keeper"]]  # which logs nothing, and only exits after the helper
-    assert len(others) == 4
+    assert len(others) == 5
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(15) == 0
     assert [others[pid] for pid in others if not is_gone(pid)] == []

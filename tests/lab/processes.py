@@ -11,17 +11,16 @@ from tests.lab import children
 from tests.lab.layouts import Running
 from wesher.common.service.running_helper import SETTINGS_DIRECTORY
 
-HELPER_DESCRIPTORS = {
-    "/etc/hosts": 1,
+WARDEN_DESCRIPTORS = {
     "settings file": 1,
     "blocked addresses": 1,
     "inotify": 1,
     "count of removals": 1,
     "held names": 1,
-    "unix": 3,
+    "unix": 4,
     "netlink": 2,
 }
-KEEPER_DESCRIPTORS = {"pipe": 1, "/dev/null": 2, "netlink": 3}
+HELPER_DESCRIPTORS = {"/dev/null": 2, "pipe": 1, "/etc/hosts": 1, "unix": 3, "netlink": 4}
 AGENT_DESCRIPTORS = {
     "seqpacket": 1,
     "unix": 3,
@@ -39,13 +38,13 @@ AGENT_DESCRIPTORS = {
 DESCRIPTORS = {
     "launched": {
         "log process": Counter({"output": 2, "pipe": 2}),
-        "keeper": Counter(KEEPER_DESCRIPTORS),
-        "helper": Counter({"/dev/null": 2, "pipe": 3, "seqpacket": 1, **HELPER_DESCRIPTORS}),
+        "helper": Counter(HELPER_DESCRIPTORS),
+        "warden": Counter({"/dev/null": 2, "pipe": 3, "seqpacket": 1, **WARDEN_DESCRIPTORS}),
         "agent": Counter({"/dev/null": 1, "pipe": 2, **AGENT_DESCRIPTORS}),
     },
     "split": {
-        "keeper": Counter(KEEPER_DESCRIPTORS),
-        "helper": Counter({"/dev/null": 2, "output": 1, "pipe": 1, "seqpacket": 2, **HELPER_DESCRIPTORS}),
+        "helper": Counter(HELPER_DESCRIPTORS),
+        "warden": Counter({"/dev/null": 2, "output": 1, "pipe": 1, "seqpacket": 2, **WARDEN_DESCRIPTORS}),
         "agent": Counter({"/dev/null": 1, "output": 2, **AGENT_DESCRIPTORS}),
     },
 }
@@ -116,10 +115,10 @@ def descriptors(pid: int) -> Counter[str]:
 
 def all_of(running: Running) -> dict[str, int]:
     """Return the host pid of each process of a node's wesher, by its role."""
-    found = {"helper": running.pid, "agent": running.agent_pid, "wireguard-go": running.wireguard_pid}
+    found = {"warden": running.pid, "agent": running.agent_pid, "wireguard-go": running.wireguard_pid}
     for pid, argv in children(running.pid).items():
         if argv == ["cat", "-v"]:
             found["log process"] = pid
-        elif "wesher.launcher.firewall.keeper" in argv:
-            found["keeper"] = pid
+        elif "privhelper" in argv:
+            found["helper"] = pid
     return found
