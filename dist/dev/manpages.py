@@ -36,7 +36,7 @@ wesher \- connect Linux servers into one encrypted network
 Each server gets a WireGuard tunnel to every other server, a private address, and the others' names in the hosts file.
 The servers find each other by gossip, and one cluster key admits them. Without a command, wesher starts the daemon.
 .PP
-The daemon has two processes. The agent talks to the network, and has no privileges. The helper,
+The daemon has two parts. The agent talks to the network, and has no privileges. The helper,
 .BR wesher\-privhelper (1),
 changes tunnels, routes and names. Without
 .BR \-\-helper\-socket ,
@@ -132,7 +132,10 @@ wesher\-privhelper \- change tunnels, routes and names for the agent of wesher
 The helper creates the WireGuard interface with its address, peers and routes, and writes the nodes' names to the
 hosts file. It needs CAP_NET_ADMIN, and reads nothing from the network. The agent,
 .BR wesher (1),
-can send it seven kinds of requests. The helper checks each of them against its own options.
+can send it seven kinds of requests.
+.PP
+It runs as two processes. The main one, the warden, has no capability, takes the signals, and checks each request
+against its own options. Its child keeps CAP_NET_ADMIN and makes the changes.
 .PP
 The helper waits for one agent on the socket that a service manager passes, or on that of
 .BR \-\-listen .
