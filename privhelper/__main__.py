@@ -53,7 +53,7 @@ def main() -> NoReturn:
 
         sandbox = Sandbox(**config["sandbox"])
         drop_privileges([NET_ADMIN])
-        warnings = [sandbox.restrict_files(), sandbox.restrict_calls()]
+        warnings = [config["remark"], sandbox.restrict_files(), sandbox.restrict_calls()]
         _reply(warden, 0, "\n".join(filter(None, warnings)).encode())  # tells the warden that we are ready
 
         serve(warden, commands, keeper, config["descriptors"])

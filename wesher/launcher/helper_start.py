@@ -100,6 +100,7 @@ def start_helper(
         "access_table": name_table(pinned.interface),
         "node_sets": [name_set(pinned, pattern) for pattern in Policy(pinned.allow).node_patterns],
         "keeper": keeper_job,
+        "remark": prepared.remark,  # a warning about layers that its sandbox lacks
         "descriptors": {name: number for number, name in enumerate(helpers_fds, start=first_named_fd)},
         "sandbox": prepared.to_sandbox(first_named_fd + len(helpers_fds))._asdict(),
     }
