@@ -12,7 +12,7 @@ DEFAULTS = ("-max_len=8192", "-timeout=25", "-print_final_stats=1")
 """Options that apply if the user gives no others. An input usually takes a few milliseconds, and never a second."""
 
 INSTRUMENTED = (
-    *("wesher.common", "wesher.agent.mesh", "wesher.agent.swim", "privhelper"),
+    *("wesher.common", "wesher.agent.mesh", "wesher.agent.swim", "wesher.warden", "privhelper"),
     *("wesher.admin.control", "wesher.admin.guests", "wesher.gateway", "wesher.owner.local", "wesher.owner.signing"),
 )
 

@@ -1,6 +1,6 @@
 """The contract of all WireGuard back ends, as a list of claims. `check_device` tests a device by these claims.
 
-The helper must not notice which back end it has.
+The warden must not notice which back end it has.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 from typing import Protocol
 
-from privhelper import wireguard
+from privhelper import protocol
 from privhelper.bounds import Address, Network
 from tests.lab.keys import public_key_of
 from wesher.common.host.peer_status import PeerStatus
@@ -59,7 +59,7 @@ class Tampering:
 
 
 class Device(Protocol):
-    """What the helper uses of both classes in privhelper/wireguard.py."""
+    """What `Mesh` uses of the warden's `Device`, which the fake has too."""
 
     def set_peer(
         self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool, replaces_ips: bool
@@ -71,7 +71,7 @@ class Device(Protocol):
 
     def listen(self) -> None: ...
 
-    def read(self) -> wireguard.Reading: ...
+    def read(self) -> protocol.Reading: ...
 
 
 class Subject(Protocol):

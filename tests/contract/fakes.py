@@ -1,4 +1,4 @@
-"""The helper's second tier and its view of the host, as mere data. `FakeMachine` builds a real Mesh on them.
+"""The helper and the warden's view of the host, as mere data. `FakeMachine` builds a real Mesh on them.
 
 `Kernel` counts the steps that they take, and can refuse all steps after a given number. So a test can interrupt any
 operation in the middle. The device passes the same contract as the real ones.
@@ -333,12 +333,13 @@ class FakeHosts:
 class FakeAccess:
     """The nftables sets by pattern, and the rules that use them. They outlive a helper, as the real ones do.
 
-    A transaction of `prepare` is a list of patterns whose sets it adds, and that of `switch` is the new rules.
+    `new_rules` stands for root's file. `prepare` adds each set in a transaction of its own.
     """
 
     kernel: Kernel
     sets: dict[str, set[Address]]
     rules: Sequence[AccessRule]
+    new_rules: Sequence[AccessRule] = ()
     is_deleted: bool = False
 
     def grant(self, address: Address, patterns: Collection[str]) -> None:
@@ -351,14 +352,15 @@ class FakeAccess:
         for pattern in self.sets.keys() - except_for:
             self.sets[pattern].discard(address)
 
-    def prepare(self, sets: Mapping[str, str], transactions: Iterable[Iterable[str]]) -> None:
-        for patterns in transactions:
-            self.kernel.step("add sets", patterns)
-            self.sets |= {pattern: set() for pattern in patterns}
+    def prepare(self, sets: Mapping[str, str], _checksum: int) -> None:
+        for pattern in sets:
+            if pattern not in self.sets:
+                self.kernel.step("add sets", [pattern])
+                self.sets[pattern] = set()
 
-    def switch(self, sets: Mapping[str, str], changes: Sequence[AccessRule]) -> None:
-        self.kernel.step("switch", changes)
-        self.rules = changes
+    def switch(self, sets: Mapping[str, str], _checksum: int) -> None:
+        self.kernel.step("switch", self.new_rules)
+        self.rules = self.new_rules
         self.sets = {pattern: self.sets[pattern] for pattern in sets}
 
     def list_open_ports(self, address: Address) -> set[int]:

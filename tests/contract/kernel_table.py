@@ -15,16 +15,15 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import NamedTuple
 
-from privhelper.access import AccessSets
 from privhelper.bounds import Address
 from privhelper.netlink import Netlink, connect
+from tests.contract.served_helper import make_access_sets
 from tests.lab import Node
 from tests.lab.namespaces import inside
 from wesher.common.config.changes import check_settings
 from wesher.common.config.guests import leave_out_guests
 from wesher.common.config.start_options import build_pinned
 from wesher.common.host.netfilter import NETLINK_NETFILTER
-from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import open_access_table
 from wesher.warden.protocol import Peer
 from wesher.warden.rules import list_access_patterns
@@ -77,8 +76,7 @@ class KernelTable:
                 return
 
         pinned = replace(pinned, allow=leave_out_guests(pinned.allow, options.guests))
-        names = {rule.pattern: name_set(pinned, rule.pattern) for rule in pinned.allow}
-        sets = AccessSets(Netlink(self._owner), name_table("wgoverlay"), names)
+        sets = make_access_sets(Netlink(self._owner), pinned)
         for name, address in peers.items():
             patterns = list_access_patterns(pinned, Peer(bytes(32), address, address, name))
             sets.withdraw(address, except_for=patterns)

@@ -19,7 +19,6 @@ from privhelper.netlink import connect
 from tests.lab import until
 from tests.lab.namespaces import Namespaces, inside, run_to_end
 from wesher.common.host.netfilter import NETLINK_NETFILTER
-from wesher.common.host.users import Credentials
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import load_firewall
 from wesher.launcher.wireguard.link import open_rtnetlink
@@ -94,7 +93,7 @@ class Scene:
 
     def start(self) -> None:
         """Do what the launcher and the helper do."""
-        load_firewall(Guard(self.pinned), None, Credentials(0, 0), "off", stored=self.owner)
+        load_firewall(Guard(self.pinned), None, stored=self.owner)
         self.routes.repair_link()
         self.routes.assign(ip_address(self.overlay_address))
         host = read_networks(self.routing, self.pinned.overlay_net, self.link)

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import sys
+from collections.abc import Sequence
 from dataclasses import replace
 from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 
-from privhelper.netlink import connect
+from privhelper.access import compute_checksum
+from privhelper.netlink import Change, connect
 from tests.contract.test_access_table import GOSSIP_PORT, RULES, Bench, bench
 from tests.lab.namespaces import inside
 from tests.lab.until import bound
@@ -56,22 +60,32 @@ def test_withdrawing_an_address_that_has_no_rights_changes_no_set(bench: Bench) 
         assert events.recv(1, socket.MSG_DONTWAIT)
 
 
-def test_a_set_of_rules_that_were_refused_does_not_keep_an_address_that_changes_hands(bench: Bench) -> None:
+def test_a_set_of_rules_that_were_refused_does_not_keep_an_address_that_changes_hands(
+    bench: Bench, tmp_path: Path
+) -> None:
+    rules_file = tmp_path / "rules"
+    bench.rules_fd = bench.stack.enter_context(rules_file.open("w+b")).fileno()
     sets, address = bench.start_with("web*:80", "web1"), ip_address(bench.locate("other1"))
     pinned = replace(bench.pinned, allow=parse_access_rules("admin*:22"))
     names = {"admin*": name_set(pinned, "admin*")}
     with inside(bench.host.inside):
         *preparation, switch = list_transactions(pinned, GOSSIP_PORT, ())
 
-    sets.prepare(names, preparation)
+    def write_rules(switch: Sequence[Change]) -> int:
+        values = {"sets": names, "preparation": preparation, "switch": switch}
+        rules_file.write_text(json.dumps(values, default=bytes.hex) + "\n")
+        return compute_checksum(rules_file.read_bytes())
+
+    checksum = write_rules([*switch, nft.delete_set(name_table(pinned.interface), "missing")])
+    sets.prepare(names, checksum)
     sets.grant(address, ["admin*"])
     with pytest.raises(FileNotFoundError):
-        sets.switch(names, [*switch, nft.delete_set(name_table(pinned.interface), "missing")])
+        sets.switch(names, checksum)
     assert [bench.arrives("web1", 80), bench.arrives("other1", 22)] == [True, False]
 
     sets.withdraw(address)
     sets.grant(ip_address(bench.locate("admin1")), ["admin*"])
-    sets.switch(names, switch)
+    sets.switch(names, write_rules(switch))
     assert [bench.arrives("web1", 80), bench.arrives("other1", 22), bench.arrives("admin1", 22)] == [False, False, True]
 
 

@@ -14,9 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.access import AccessSets, commit
+from privhelper.access import commit
 from privhelper.bounds import Network
 from privhelper.netlink import Netlink, connect
+from tests.contract.served_helper import make_access_sets
 from tests.contract.test_loop_filter import checksum
 from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
@@ -25,13 +26,13 @@ from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, leave_ou
 from wesher.common.config.options import MAX_ACCESS_RULES, parse_access_rules
 from wesher.common.config.ports import MAX_PORT_RANGES
 from wesher.common.host.nftables import NETLINK_NETFILTER, flush_set
-from wesher.common.host.users import Credentials
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import load_firewall
-from wesher.launcher.wireguard.access_names import name_set, name_table
+from wesher.launcher.wireguard.access_names import name_table
 from wesher.launcher.wireguard.access_table import open_access_table
 from wesher.warden.addressing import MAX_ATTEMPT, derive
+from wesher.warden.helper_client import AccessSets
 from wesher.warden.options import AcceptedSubnet, Pinned
 from wesher.warden.rules import matches_name
 
@@ -58,6 +59,7 @@ class Bench:
     routes: Sequence[Network] = ()
     owner: socket.socket | None = None
     guests: tuple[GuestAddress, ...] = ()
+    rules_fd: int | None = None  # root's file of new rules
     source_ports: Iterator[int] = field(default_factory=lambda: count(20000))
 
     def locate(self, name: str) -> str:
@@ -70,10 +72,10 @@ class Bench:
         with inside(self.host.inside):
             self.owner = self.owner or self.stack.enter_context(connect(NETLINK_NETFILTER))
             guard = Guard(pinned, self.routes, forward_from, self.guests)
-            load_firewall(guard, None, Credentials(0, 0), "off", stored=self.owner)
+            load_firewall(guard, None, stored=self.owner)
             netfilter = open_access_table(pinned, GOSSIP_PORT, self.owner, self.guests)
-        sets = {rule.pattern: name_set(pinned, rule.pattern) for rule in leave_out_guests(pinned.allow, self.guests)}
-        return netfilter and AccessSets(Netlink(netfilter), name_table(pinned.interface), sets)
+        for_nodes = replace(pinned, allow=leave_out_guests(pinned.allow, self.guests))
+        return netfilter and make_access_sets(Netlink(netfilter), for_nodes, self.rules_fd)
 
     def start_with(self, rules: str, *names: str) -> AccessSets:
         sets = self.start(rules)
@@ -517,6 +519,8 @@ def test_the_largest_rules_and_the_largest_mesh_fit(bench: Bench) -> None:
     rules = ",".join(f"{number:.>62}*:[{bench.locate('db1')}]:{ports}" for number, ports in enumerate(port_lists))
     subnets = (AcceptedSubnet(ip_network(f"fd01:{number}::/64"), ()) for number in range(MAX_ACCEPTED_ROUTES))
     bench.pinned = replace(bench.pinned, accept_routes=tuple(subnets))
+    if bench.pinned.overlay_net.version == 4:  # with room for 4,000 nodes, and the same first address
+        bench.pinned = replace(bench.pinned, overlay_net=bench.pinned.overlay_net.supernet(new_prefix=16))
     sets = bench.start_with(rules)
     patterns = [rule.pattern for rule in parse_access_rules(rules)]
     for number in reversed(range(4000)):

@@ -27,9 +27,11 @@ from tests.contract.device_contract import (
 )
 from tests.contract.fakes import FakeDevice, public_half
 from tests.contract.machine import NamespaceMachine
+from tests.contract.served_helper import make_bounds, make_commands, serve_device, serve_in_thread
 from tests.lab.keys import public_key_of
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link
+from wesher.warden.helper_client import Device
 
 IDS = [check.__name__ for check in CLAIMS]
 INTERFACE = "wgcontract"
@@ -75,7 +77,7 @@ class UserspaceSubject:
 
     backend = Backend.USERSPACE
 
-    def __init__(self, device: UserspaceDevice) -> None:
+    def __init__(self, device: Device) -> None:
         self.device = device
 
     def read(self) -> Reading:
@@ -143,8 +145,11 @@ def make_userspace(machine: NamespaceMachine) -> AbstractContextManager[Subject]
     @contextmanager
     def make() -> Iterator[Subject]:
         machine.start_wireguard(INTERFACE)
-        with link.connect_uapi(INTERFACE) as uapi:
-            subject = UserspaceSubject(UserspaceDevice(uapi, PINNED))
+        with (
+            link.connect_uapi(INTERFACE) as uapi,
+            serve_device(UserspaceDevice(uapi, PORT, KEEPALIVE), PINNED) as device,
+        ):
+            subject = UserspaceSubject(device)
             subject.tamper(Tampering(private_key=PRIVATE, port=PORT))
             assert subject.device.read().has_key  # the helper's first check
             yield subject
@@ -170,8 +175,7 @@ def test_an_error_of_wireguard_go_raises_os_error_and_the_device_still_works(mac
     """Here another program uses the port. The error has a number."""
     machine.start_wireguard(INTERFACE)
     machine.ip(f"link set {INTERFACE} up")  # otherwise it does not listen yet
-    with link.connect_uapi(INTERFACE) as uapi:
-        device = UserspaceDevice(uapi, PINNED)
+    with link.connect_uapi(INTERFACE) as uapi, serve_device(UserspaceDevice(uapi, PORT, KEEPALIVE), PINNED) as device:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
             taken.bind(("0.0.0.0", PORT))
             with pytest.raises(OSError, match=r"\w"):
@@ -182,13 +186,21 @@ def test_an_error_of_wireguard_go_raises_os_error_and_the_device_still_works(mac
 
 
 @pytest.mark.root
-def test_the_connection_is_readable_when_wireguard_go_ends(machine: NamespaceMachine) -> None:
-    """The helper waits for this. wireguard-go ends when its link is deleted."""
+def test_the_lifeline_is_readable_when_wireguard_go_ends(machine: NamespaceMachine) -> None:
+    """The warden waits for this. wireguard-go ends when its link is deleted."""
     machine.start_wireguard(INTERFACE)
-    with link.connect_uapi(INTERFACE) as uapi:
-        device = UserspaceDevice(uapi, PINNED)
-        machine.ip(f"link del {INTERFACE}")
-        uapi.settimeout(10)
-        assert b"" == uapi.recv(1)
-        with pytest.raises(OSError, match="does not answer"):
+    lifeline, helpers_end = socket.socketpair()
+    with lifeline, link.connect_uapi(INTERFACE) as uapi:
+        commands = make_commands(make_bounds(PINNED), device=UserspaceDevice(uapi, PORT, KEEPALIVE))
+        fds = {"wireguard": uapi.fileno(), "wireguard-go lifeline": helpers_end.detach()}
+        with serve_in_thread(commands, fds=fds) as helper:
+            device = Device(helper, PORT, lifeline)
             device.read()
+            with pytest.raises(BlockingIOError):
+                lifeline.recv(1, socket.MSG_DONTWAIT)
+
+            machine.ip(f"link del {INTERFACE}")
+            lifeline.settimeout(10)
+            assert b"" == lifeline.recv(1)
+            with pytest.raises(OSError, match="does not answer"):
+                device.read()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 from contextlib import suppress
 from dataclasses import replace
@@ -13,15 +12,16 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from privhelper.access import commit
+from privhelper.keeper import Keeper
 from privhelper.netlink import Netlink, connect
+from tests.contract.served_helper import make_bounds, make_commands, serve_in_thread
 from tests.contract.test_access_table import Bench, bench
 from tests.lab import Node, until
 from tests.lab.namespaces import inside
 from wesher.common.config.options import parse_access_rules
 from wesher.common.host import nftables
-from wesher.common.host.netfilter import NETLINK_NETFILTER
+from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
 from wesher.common.host.nftables import TableFlag
-from wesher.common.host.users import Credentials
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.names import name_owned_table
 from wesher.launcher.firewall.removal import remove_firewall
@@ -234,9 +234,12 @@ def test_a_saved_copy_of_the_access_rules_is_deleted_as_soon_as_nft_lets_go_of_i
     guard = Guard(replace(bench.pinned, allow=parse_access_rules("web*:5432")))
     with inside(bench.host.inside):
         owner = bench.stack.enter_context(connect(NETLINK_NETFILTER))
-        firewall = load_firewall(guard, None, Credentials(61002, 61002), "off", stored=owner)
-        assert firewall.lifeline is not None
-        bench.stack.callback(os.close, firewall.lifeline)
+        job = load_firewall(guard, None, stored=owner).keeper
+        assert job is not None
+        requests = Netlink(bench.stack.enter_context(connect(NETLINK_NETFILTER)))
+        notifications = bench.stack.enter_context(connect(NETLINK_NETFILTER, NFTABLES_GROUP))
+        keeper = Keeper(requests, notifications, job.table, job.restoration, job.stale_table)
+        bench.stack.enter_context(serve_in_thread(make_commands(make_bounds(guard.pinned)), keeper))
 
         for _ in range(2):  # the second time, the keeper is sure to be waiting
             with nftables.open_netfilter() as loader:

@@ -1,4 +1,4 @@
-"""`Routes`, `Host` and what the launcher hands them, over rtnetlink and with a real TUN device.
+"""`Routes`, `Host` and what the launcher hands them, through the helper's commands and on a real TUN device.
 
 The tests read the real state with `ip -json`. This program runs in the same network as the test's thread.
 """
@@ -11,7 +11,7 @@ import os
 import socket
 import subprocess
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -20,12 +20,14 @@ from unittest.mock import patch
 
 import pytest
 
-from privhelper.bounds import SUBNET_TABLE, Address, Network
+from privhelper.bounds import LAST_STEP, SUBNET_TABLE, Address, Bounds, Network
 from privhelper.netlink import MAX_DATAGRAM, Netlink, messages
-from privhelper.routing import ALIAS, TUNNEL_METRIC
+from privhelper.protocol import PeerChange
+from privhelper.routing import ALIAS, TUNNEL_METRIC, Routing
 from privhelper.rtnetlink import DELETE_ROUTE, DELETE_RULE, NEW_ADDRESS, NEW_ROUTE, NEW_RULE
 from privhelper.wireguard_go import UserspaceDevice
 from tests.contract.machine import NamespaceMachine
+from tests.contract.served_helper import make_bounds, make_commands, serve_in_thread
 from tests.lab import until
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link as links
@@ -35,23 +37,22 @@ from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_
 from wesher.launcher.wireguard.notifications import subscribe_to_changes
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 from wesher.warden.dumps import HostLink
+from wesher.warden.helper_client import RemoteRouting
 from wesher.warden.host_networks import Host, instance_number, read_networks
 from wesher.warden.host_networks import surroundings as surroundings_of
 from wesher.warden.lifetime import TunnelsLost
 from wesher.warden.options import AcceptedSubnet, Pinned
-from wesher.warden.protocol import LEARNED, Peer
 from wesher.warden.resolvers import parse_resolv_conf
 from wesher.warden.routes import Routes
 from wesher.warden.rules import PeerVerdict, Surroundings, is_local_address
-from wesher.warden.subnet_rules import PRIORITY_COUNT
 
 pytestmark = pytest.mark.root
 
 NAME = "wgcontract"
 LAN = ("link add lan type veth peer name far", "link set lan up", "link set far up")
 """The commands that add a local network with a carrier to this host."""
-NOTIFICATIONS: list[socket.socket] = []
-"""The sockets on which links are told about changes. The fixture `netlink` closes them."""
+OPENED = ExitStack()
+"""The links' sockets and helpers. The fixture `netlink` closes them."""
 NET, NET6 = ip_network("10.0.0.0/8"), ip_network("fd00::/8")
 OVERLAYS = {
     "ipv4": (NET, [ip_address(f"10.1.2.{i}") for i in range(1, 6)]),
@@ -68,10 +69,8 @@ def ip(*arguments: str) -> Any:
 @pytest.fixture
 def netlink(machine: NamespaceMachine) -> Iterator[Netlink]:
     """Yield the helper's netlink connection. It is opened in the network of the test."""
-    with closing(links.open_rtnetlink()) as opened:
+    with closing(links.open_rtnetlink()) as opened, OPENED:
         yield opened
-    while NOTIFICATIONS:
-        NOTIFICATIONS.pop().close()
 
 
 @pytest.fixture
@@ -133,6 +132,13 @@ class Link:
             self.blocked.add(address)
 
 
+class AnyOwnAddress(Bounds):
+    """These tests choose the link's address, where a node derives it from its name."""
+
+    def check_own_address(self, address: Address) -> None:
+        pass
+
+
 def inherit(netlink: Netlink, options: Pinned, index: int) -> Inheritance:
     with links.connect_uapi(NAME) as uapi:
         return take_inheritance(netlink, None, options, links.WireGuardLink(Backend.USERSPACE, index, b"", uapi=uapi))
@@ -141,11 +147,20 @@ def inherit(netlink: Netlink, options: Pinned, index: int) -> Inheritance:
 def open_link(
     netlink: Netlink, options: Pinned, index: int, resolvers: Collection[Address] = (), *, keep: bool = False
 ) -> Link:
-    """Start as a helper does, with what the last one has left."""
-    NOTIFICATIONS.append(subscribe_to_changes(netlink))
+    """Start a warden and a helper, which gets `netlink`, with what the last ones have left."""
+    notifications = OPENED.enter_context(subscribe_to_changes(netlink))
     left = inherit(netlink, options, index)
-    host = Host(netlink, NOTIFICATIONS[-1], options, index, resolvers)
-    return Link(options, Routes(netlink, options, index, left.address, keeps_link=keep), host, set(left.blocked))
+
+    bounds = AnyOwnAddress(*make_bounds(options))
+    routing = Routing(
+        netlink, instance_number(options.interface), options.overlay_net, index, options.mtu, keeps_link=keep
+    )
+    helper = OPENED.enter_context(serve_in_thread(make_commands(bounds, routing=routing)))
+
+    reading = OPENED.enter_context(closing(links.open_rtnetlink()))
+    host = Host(reading, notifications, netlink.port, options, index, resolvers)
+    routes = Routes(reading, options, index, left.address, keeps_link=keep, routing=RemoteRouting(helper))
+    return Link(options, routes, host, set(left.blocked))
 
 
 def make_link(
@@ -701,6 +716,7 @@ def test_only_single_addresses_count_on_the_links_of_other_instances(
 
 
 @pytest.mark.guards("T-11")
+@pytest.mark.parametrize("overlay", ["ipv4"], indirect=True)
 def test_an_existing_route_is_never_replaced(
     link: Link, netlink: Netlink, index: int, machine: NamespaceMachine
 ) -> None:
@@ -826,7 +842,7 @@ def test_no_routing_table_of_another_vpn_takes_an_overlay_address(
         assert [] == repair(link, own, [peer])
         ip(family, "rule", "del", *rule)
         assert ["routing rule"] == repair(link, own, [peer])
-        assert [100 - PRIORITY_COUNT, 100] == [rule["priority"] for rule in ip(family, "rule")][1:3]
+        assert [100 - LAST_STEP, 100] == [rule["priority"] for rule in ip(family, "rule")][1:3]
     link.delete()
     assert {None} == set(map(get_outgoing_link, (peer, gone)))
     link.unblock_all()
@@ -846,6 +862,7 @@ def test_each_instance_has_its_own_routing_rule(
     assert 1 == len([row for row in ip(f"-{overlay[0].version}", "rule") if row in rules])
 
 
+@pytest.mark.parametrize("overlay", ["ipv4"], indirect=True)
 def test_a_gateway_can_have_a_closed_address(link: Link, machine: NamespaceMachine) -> None:
     """The hosts behind the gateway must be reachable, even if a member had this address."""
     gateway = ip_address("10.5.0.7")
@@ -932,14 +949,12 @@ def test_every_inherited_peer_is_listed_and_its_address_blocked(
     link.route([])
     machine.ip(*LAN, f"route add {net} dev lan")
     for address in (routed, former):
-        link.routes.add_tunnel(address)
+        Routes(netlink, link.pinned, index).add_tunnel(address)  # our helper would refuse the former one
     peers = {bytes([number]) * 32: address for number, address in enumerate((routed, unrouted, former), 1)}
     with links.connect_uapi(NAME) as uapi:
         for key, address in peers.items():
-            allowed = [ip_network(address), next(net.subnets(8))]
-            UserspaceDevice(uapi, link.pinned).set_peer(
-                Peer(key, LEARNED, address, "n"), allowed, sets_endpoint=False, replaces_ips=True
-            )
+            peer = PeerChange(key, address, replaces_ips=True, subnets=(next(net.subnets(8)),))
+            UserspaceDevice(uapi, link.pinned.wireguard_port, 0).change_peers([peer])
 
     left = inherit(netlink, link.pinned, index)
 

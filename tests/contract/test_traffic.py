@@ -6,19 +6,19 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import replace
 from ipaddress import IPv4Address
 
 import pytest
 
+from privhelper.protocol import PeerChange
 from privhelper.wireguard_go import UserspaceDevice
-from tests.contract.device_contract import PINNED, Device, set_peers
+from tests.contract.device_contract import KEEPALIVE, PINNED, PORT, Device
 from tests.contract.machine import NamespaceMachine
+from tests.contract.served_helper import serve_device
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link
-from wesher.warden.protocol import LEARNED, Peer
 
 pytestmark = pytest.mark.root
 
@@ -49,9 +49,9 @@ def test_packets_pass_through_wireguard_go(
             monkeypatch.setattr(link, "UAPI_DIRECTORY", str(there.wireguard_directory))
             there.start_wireguard(INTERFACE)
             uapi = opened.enter_context(link.connect_uapi(INTERFACE))
-            device = UserspaceDevice(uapi, PINNED)
+            device = UserspaceDevice(uapi, PORT, KEEPALIVE)
             restart(device, private_key)
-            return device
+            return opened.enter_context(serve_device(device, PINNED))
 
         check_traffic(families, machine, far, make, Backend.USERSPACE)
 
@@ -65,14 +65,15 @@ def test_wireguard_go_can_be_reset_in_the_middle_of_a_handshake(machine: Namespa
         machine.start_wireguard(interface)
     machine.ip("link set lo up", "link set near up", "link set far up")
     with link.connect_uapi("near") as near_uapi, link.connect_uapi("far") as far_uapi:
-        near = UserspaceDevice(near_uapi, replace(PINNED, keepalive=25))
-        far = UserspaceDevice(far_uapi, replace(PINNED, wireguard_port=far_port))
-        others = [Peer(os.urandom(32), LEARNED, overlay + number, "other") for number in range(1, 9)]
+        near = UserspaceDevice(near_uapi, PORT, KEEPALIVE)
+        far = UserspaceDevice(far_uapi, far_port, KEEPALIVE)
+        others = [PeerChange(os.urandom(32), overlay + number) for number in range(1, 9)]
         for attempt in range(300):
             key = os.urandom(32)
             restart(far, far_key)
-            set_peers(far, Peer(public_key_of(key), LEARNED, overlay, "near"))
+            far.change_peers([PeerChange(public_key_of(key), overlay)])
             restart(near, key)
-            set_peers(near, *others, Peer(public_key_of(far_key), loopback, overlay, "far", relay_port=far_port))
+            near.change_peers(others)
+            near.change_peers([PeerChange(public_key_of(far_key), overlay, loopback, far_port)])
             time.sleep(attempt % 20 * 50e-6)
             near.clear()

@@ -13,7 +13,6 @@ from privhelper.netlink import connect
 from tests.contract.subnet_scene import TCP, UDP, Scene, scene
 from tests.lab.namespaces import inside
 from wesher.common.host.netfilter import NETLINK_NETFILTER
-from wesher.common.host.users import Credentials
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import load_firewall
 from wesher.warden.options import AcceptedSubnet
@@ -82,7 +81,7 @@ def test_a_containers_flow_stays_in_the_tunnel_when_one_of_two_meshes_restarts(s
     wider_subnet = AcceptedSubnet(scene.subnet.supernet(8))
     other = replace(scene.pinned, interface="wg1", overlay_net=net, wireguard_port=51821, accept_routes=(wider_subnet,))
     with connect(NETLINK_NETFILTER) as owner:
-        load_firewall(Guard(other), None, Credentials(0, 0), "off", stored=owner)
+        load_firewall(Guard(other), None, stored=owner)
         routes = Routes(scene.routing, other, socket.if_nametoindex("wg1"))
         routes.repair_link()
         routes.assign(net[5])

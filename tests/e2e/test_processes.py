@@ -209,7 +209,7 @@ def test_no_process_has_the_operators_environment(either: Pair) -> None:
 
 @pytest.mark.guards("T-29")
 def test_only_root_can_read_memory_and_descriptors_of_agent_and_helper(either: Pair) -> None:
-    """All three processes are non-dumpable. Therefore /proc shows these things only to root, not even to their own uid."""
+    """All three processes are non-dumpable, so /proc shows these things only to root, not even to their own uid."""
     node, running = either
 
     for name, pid in all_of(running).items():

@@ -10,7 +10,7 @@ import socket
 import subprocess
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from ipaddress import ip_address, ip_network
 
 import pytest
@@ -18,6 +18,7 @@ import pytest
 from privhelper.wireguard_kernel import KernelDevice
 from tests.contract.device_contract import (
     CLAIMS,
+    KEEPALIVE,
     PINNED,
     PORT,
     PRIVATE,
@@ -32,9 +33,11 @@ from tests.contract.device_contract import (
     set_peers,
 )
 from tests.contract.machine import NamespaceMachine
+from tests.contract.served_helper import serve_device
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link
 from wesher.launcher.wireguard.link import is_unconfigured
+from wesher.warden.helper_client import Device
 
 pytestmark = pytest.mark.vm
 
@@ -60,7 +63,8 @@ class KernelSubject:
 
     def __init__(self, machine: NamespaceMachine) -> None:
         self._machine = machine
-        self._generic = link.open_generic_netlink()
+        self._opened = ExitStack()
+        self._generic = self._opened.enter_context(closing(link.open_generic_netlink()))
         self.make_link()
         self.device = self.connect()
         self.tamper(Tampering(private_key=PRIVATE, port=PORT))
@@ -69,15 +73,16 @@ class KernelSubject:
         """Make the link, and set it up, so that it listens."""
         self._machine.ip(f"link add {INTERFACE} type wireguard", f"link set {INTERFACE} up")
 
-    def connect(self) -> KernelDevice:
-        """Return the device on the present link."""
+    def connect(self) -> Device:
+        """Return the warden's view of the device on the present link."""
         family = link.find_wireguard_family()
         assert family is not None
-        return KernelDevice(self._generic, family, self.index(), PINNED, PUBLIC)
+        self.helpers_device = KernelDevice(self._generic, family, self.index(), PORT, KEEPALIVE, PUBLIC)
+        return self._opened.enter_context(serve_device(self.helpers_device, PINNED))
 
     def close(self) -> None:
-        """Close the connection to the kernel."""
-        self._generic.close()
+        """End the helpers, and close the connection to the kernel."""
+        self._opened.close()
 
     def delete_link(self) -> None:
         """Delete the link, as an administrator does."""
@@ -202,5 +207,6 @@ def test_the_helper_keeps_no_private_key(subject: KernelSubject) -> None:
     set_peers(subject.device, A)
     subject.device.read()
     forms = (PRIVATE, PRIVATE.hex().encode(), encoded(PRIVATE).encode())
-    held = [repr(value).encode() for value in vars(subject.device).values()] + [repr(subject.device).encode()]
+    devices = (subject.device, subject.helpers_device)
+    held = [repr(value).encode() for device in devices for value in (device, *vars(device).values())]
     assert [] == [text for text in held if any(form in text for form in forms) or repr(PRIVATE).encode() in text]

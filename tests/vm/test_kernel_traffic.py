@@ -11,8 +11,9 @@ from contextlib import ExitStack, closing
 import pytest
 
 from privhelper.wireguard_kernel import KernelDevice
-from tests.contract.device_contract import PINNED, Device
+from tests.contract.device_contract import KEEPALIVE, PINNED, PORT, Device
 from tests.contract.machine import NamespaceMachine
+from tests.contract.served_helper import serve_device
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
 from wesher.common.host.wireguard import Backend
@@ -40,10 +41,11 @@ def test_packets_pass_through_the_kernels_wireguard(
             generic = opened.enter_context(closing(link.open_generic_netlink()))
             family = link.find_wireguard_family()
             assert family is not None
-            device = KernelDevice(generic, family, socket.if_nametoindex(INTERFACE), PINNED, public_key_of(private_key))
+            index = socket.if_nametoindex(INTERFACE)
+            device = KernelDevice(generic, family, index, PORT, KEEPALIVE, public_key_of(private_key))
             command = ["wg", "set", INTERFACE, "private-key", "/dev/stdin"]
             subprocess.run(command, input=b64encode(private_key), check=True, timeout=60)
             device.listen()
-            return device
+            return opened.enter_context(serve_device(device, PINNED))
 
         check_traffic(families, machine, far, make, Backend.KERNEL)

@@ -11,6 +11,7 @@ The checks follow the threat model and do not use the rules' own predicates. Pro
 - Every address with a tunnel is blocked, even after a failure, and no request unblocks one. So is every address with a
   name, as long as the hosts file can be changed.
 - The operator's bytes in the hosts file stay unchanged. After them, the file has only permitted lines.
+- The helper's bounds allow every name that the warden wants.
 - No name points to another node's tunnel.
 - After a stop by hand, nothing of wesher's remains.
 """
@@ -18,6 +19,7 @@ The checks follow the threat model and do not use the rules' own predicates. Pro
 from __future__ import annotations
 
 import errno
+import os
 import re
 from collections.abc import Collection, Mapping, Sequence
 from functools import cache
@@ -33,7 +35,10 @@ from privhelper.hosts import HostsFile, make_banner
 from security.fuzz.tape import Tape
 from security.fuzz.targets.hosts import open_file
 from tests.contract.fakes import FakeMachine, Kernel, public_half
+from tests.contract.served_helper import InlineHelper, make_bounds, make_commands
 from wesher.agent.helper.client import encode_request
+from wesher.warden.helper_client import RemoteHostsFile
+from wesher.warden.hosts import ManagedHosts, identify
 from wesher.warden.lifetime import TunnelsLost
 from wesher.warden.options import AcceptedSubnet, Pinned
 from wesher.warden.protocol import CHUNK_BYTES, VERSION, Op, Peer, Violation, decode_request
@@ -111,14 +116,16 @@ def check(data: bytes) -> None:
     life.end()
 
 
-class Hosts(HostsFile):
-    """A real hosts file that cannot be read or written when the tape says so."""
+class Hosts(ManagedHosts):
+    """A real hosts file behind the helper's commands, which cannot be read or written when the tape says so."""
 
-    def __init__(self, kernel: Kernel) -> None:
+    def __init__(self, kernel: Kernel, pinned: Pinned) -> None:
         self.kernel = kernel
         self.unreadable = False
         self.file = open_file(OPERATOR)
-        super().__init__(self.file.fileno(), self.file.name, make_banner("wgoverlay"))
+        banner = make_banner(pinned.interface)
+        helper = InlineHelper(make_commands(make_bounds(pinned), hosts=HostsFile(self.file.fileno(), banner)))
+        super().__init__(RemoteHostsFile(helper), self.file.name, identify(os.fstat(self.file.fileno())), banner)
 
     @property
     def content(self) -> bytes:
@@ -137,7 +144,11 @@ class Hosts(HostsFile):
         self, names: Mapping[Address, str], further: Mapping[str, Address] = {}, *, at_exit: bool = False
     ) -> bool:
         self.kernel.step("hosts", tuple(names.items()))
-        return super().write(names, further, at_exit=at_exit)
+        was_missing = super().write(names, further, at_exit=at_exit)
+        enabled = [line for line in self.content.decode().splitlines() if not line.startswith("#")]
+        written = {line.split("\t")[1] for line in enabled if line.endswith("wgoverlay")}
+        assert written == {*names.values(), *further}, "the helper has left out a name that the warden wants"
+        return was_missing
 
 
 class Life:
@@ -161,7 +172,7 @@ class Life:
         )
 
         self.kernel = Kernel()
-        self.hosts = Hosts(self.kernel)
+        self.hosts = Hosts(self.kernel, self.pinned)
         self.machine = FakeMachine(self.kernel, hosts=self.hosts)  # type: ignore[arg-type]
         self.device = self.machine.device
         self.link = self.machine.link

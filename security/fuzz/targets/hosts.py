@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile, _TemporaryFileWrapper
 from typing import Final
 
-from privhelper.hosts import OLD_BANNER, HostsFile, make_banner
+from privhelper.hosts import OLD_BANNER, HostsFile, make_banner, parse_names
 from wesher.launcher.hosts_cleanup import RetiredLines
 
 INTERFACE: Final = "wgoverlay"
@@ -44,22 +44,22 @@ def check(data: bytes) -> None:
     with open_file(content) as file:
         path = Path(file.name)
         if alone:
-            RetiredLines(file.fileno(), file.name, OLD_BANNER).remove()
+            RetiredLines(file.fileno(), OLD_BANNER).remove()
 
-        hosts = HostsFile(file.fileno(), file.name, make_banner(INTERFACE))
-        names = hosts.read_taken_names()
+        hosts = HostsFile(file.fileno(), make_banner(INTERFACE))
+        names = parse_names(hosts.read())
         assert all(name == name.lower() and name and set(name).isdisjoint(" \t\n\v\f\r\0#") for name in names)
 
         hosts.write(LINES, FURTHER)
         new = path.read_bytes()
         on = [line for line in _lines(new) if _is_ours(line, alone=alone) and not line.startswith(b"#")]
         assert sorted(on) == sorted(OURS), "our lines are not those asked for"
-        assert hosts.read_taken_names() == names
+        assert parse_names(hosts.read()) == names
 
         hosts.write(LINES, FURTHER)
         assert path.read_bytes() == new, "written twice is not written once"
 
-        RetiredLines(file.fileno(), file.name, make_banner(INTERFACE)).remove()
+        RetiredLines(file.fileno(), make_banner(INTERFACE)).remove()
         kept = b"".join(line for line in _lines(content) if not _is_ours(line, alone=alone))
         ended = kept if kept.endswith(b"\n") else kept + b"\n"
         assert path.read_bytes() in (kept, ended), "a byte that is not ours"

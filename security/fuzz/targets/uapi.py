@@ -13,21 +13,19 @@ import os
 import traceback
 from collections.abc import Callable
 from functools import partial
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address
 from typing import Final
 
+from privhelper.protocol import PeerChange
 from privhelper.wireguard_go import UserspaceDevice
 from security.fuzz.tape import Tape
 from wesher.common.host.wireguard import Backend, parse_peers
-from wesher.warden.options import Pinned
-from wesher.warden.protocol import Peer
 
 SECRET: Final = "5ec7e7" * 11
 """An answer may contain this key, and an exception must not. `KEY` in an input stands for it."""
 MARK: Final = b"KEY"
 _GARBLED: Final = "wireguard-go does not answer correctly"
-_PEER: Final = Peer(bytes(range(32)), IPv4Address("192.0.2.1"), IPv4Address("10.1.2.3"), "node-b")
-_PINNED: Final = Pinned("self", IPv4Network("10.0.0.0/8"), "wgoverlay", 51820, 1420, 1000, 0, etc_hosts=True)
+_PEER: Final = PeerChange(bytes(range(32)), IPv4Address("10.1.2.3"), IPv4Address("192.0.2.1"), 51820, replaces_ips=True)
 _STEPS: Final = 12
 
 
@@ -59,11 +57,11 @@ class Connection:
 def check(data: bytes) -> None:
     """Send all kinds of requests on one connection."""
     tape = Tape(data)
-    device = UserspaceDevice(Connection(tape), _PINNED)  # type: ignore[arg-type]
+    device = UserspaceDevice(Connection(tape), 51820, 0)  # type: ignore[arg-type]
     asked: tuple[Callable[[], object], ...] = (
         partial(_check_reading, device),
-        partial(device.set_peer, _PEER, [IPv4Network(_PEER.overlay_addr)], sets_endpoint=True, replaces_ips=True),
-        partial(device.remove_peer, _PEER.public_key),
+        partial(device.change_peers, [_PEER]),
+        partial(device.change_peers, [PeerChange(_PEER.public_key)]),
         device.listen,
         device.clear,
     )

@@ -26,10 +26,14 @@ from hypothesis import strategies as st
 from privhelper import hosts
 from privhelper.bounds import Address
 from privhelper.hosts import MAX_FILE, make_banner, parse_names
+from tests.contract.served_helper import InlineHelper, make_bounds, make_commands
+from tests.unit.warden.helper_with_fakes import PINNED
 from wesher.launcher import hosts_cleanup
 from wesher.launcher.directories import HostsFileUnavailable, open_hosts_file
 from wesher.launcher.helper_process import _remove_go_wesher_names
 from wesher.launcher.hosts_cleanup import RetiredLines
+from wesher.warden.helper_client import RemoteHostsFile
+from wesher.warden.hosts import ManagedHosts, identify
 
 Line = tuple[Address, str]
 
@@ -52,9 +56,15 @@ A, B, C = entry("node-a", "10.0.0.1"), entry("node-b", "10.0.0.2"), entry("node-
 LINES = [line("node-a", "10.0.0.1"), line("node-b", "10.0.0.2"), line("node-c", "fd00::3")]
 
 
-def open_as(fd: int, path: Path | str, interface: str = WG, host_name: str = "") -> RetiredLines:
+def open_as(fd: int, interface: str = WG) -> RetiredLines:
     """Return the helper's class, extended by root's way to remove its lines."""
-    return RetiredLines(fd, str(path), make_banner(interface), host_name)
+    return RetiredLines(fd, make_banner(interface))
+
+
+def manage(file: RetiredLines, path: Path, host_name: str = "") -> ManagedHosts:
+    """Return the warden's view of `file`, through the helper's commands."""
+    helper = InlineHelper(make_commands(make_bounds(PINNED), hosts=file))
+    return ManagedHosts(RemoteHostsFile(helper), str(path), identify(os.fstat(file._fd)), BANNER, host_name)
 
 
 def clear(file: RetiredLines) -> None:
@@ -74,7 +84,7 @@ def hosts_file(content: bytes, *, interface: str = WG) -> Iterator[tuple[Path, R
         path.write_bytes(content)
         fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
         try:
-            yield path, open_as(fd, path, interface)
+            yield path, open_as(fd, interface)
         finally:
             os.close(fd)
 
@@ -201,7 +211,7 @@ def test_lines_that_the_operator_appends_meanwhile_stay_to_the_byte(
             if verb == "set":
                 current.write(dict(what))
             elif verb == "restart":
-                current = open_as(first._fd, path)
+                current = open_as(first._fd)
             else:
                 if path.read_bytes().endswith(b"\n") and expected and not expected.endswith(b"\n"):
                     expected += b"\n"  # this text begins a line, because wesher has ended the one before
@@ -301,7 +311,7 @@ def test_lines_with_the_old_banner_are_removed_only_by_the_launcher() -> None:
     with hosts_file(content) as (path, file):
         file.write(dict([A]))
         assert without_ours(path.read_bytes()) == content
-        _remove_go_wesher_names(file._fd, str(path))
+        _remove_go_wesher_names(file._fd)
         assert (without_ours(path.read_bytes()), ours_in(path.read_bytes())) == (b"127.0.0.1 localhost\n", LINES[:1])
 
 
@@ -310,7 +320,7 @@ def test_a_banner_belongs_to_exactly_one_interface() -> None:
     theirs = line("x", interface="wgoverlay0") + line("y", interface="wg")
     quoted = b"10.0.0.1 z " + BANNER + b" and more\n# about " + OLD_BANNER + b" lines\n"
     with hosts_file(theirs + quoted + LINES[0]) as (path, file):
-        assert {"z"} == file.read_taken_names()
+        assert {"z"} == parse_names(file.read())
         clear(file)
         assert theirs + quoted == path.read_bytes()
 
@@ -396,12 +406,12 @@ def test_a_file_of_a_megabyte_works_like_a_short_one(content: bytes) -> None:
 def test_a_file_that_is_too_large_is_an_error_and_stays_unchanged() -> None:
     """No real hosts file is that long."""
     with hosts_file(b"#" * (MAX_FILE + 1)) as (path, file):
-        for call in (file.read_taken_names, lambda: file.write(dict([A]))):
+        for call in (manage(file, path).read_taken_names, lambda: file.write(dict([A]))):
             with pytest.raises(OSError, match=os.strerror(errno.EFBIG)):
                 call()
         assert MAX_FILE + 1 == path.stat().st_size
         os.truncate(path, MAX_FILE)
-        assert frozenset() == file.read_taken_names()
+        assert frozenset() == parse_names(file.read())
 
 
 def test_an_unchanged_set_writes_nothing() -> None:
@@ -513,7 +523,7 @@ def test_names_in_managed_lines_are_not_taken() -> None:
     """This holds for the lines of every instance."""
     content = b"192.168.1.1 git\n" + line("node-a") + line("node-x", interface="wg9") + b"1.2.3.4 o " + OLD_BANNER
     with hosts_file(content) as (_, file):
-        assert {"git"} == file.read_taken_names()
+        assert {"git"} == parse_names(file.read())
 
 
 # --- the file itself ---------------------------------------------------------------------------------------------
@@ -523,6 +533,7 @@ def test_names_in_managed_lines_are_not_taken() -> None:
 def test_a_replaced_file_is_noticed_and_nothing_is_written(how: str) -> None:
     """An editor has put another file there. The open file has another name now, or none."""
     with hosts_file(b"127.0.0.1 localhost\n") as (path, file), Disk() as disk:
+        managed = manage(file, path)
         other = path.with_name("other")
         if how == "renamed over":
             other.write_bytes(b"127.0.0.1 new\n")
@@ -534,8 +545,8 @@ def test_a_replaced_file_is_noticed_and_nothing_is_written(how: str) -> None:
             if how == "kept as a copy":
                 path.write_bytes(b"127.0.0.1 new\n")
         with pytest.raises(OSError, match="replaced"):
-            file.write(dict([A]))
-        assert file.has_replacement() is (how in ("renamed over", "kept as a copy"))
+            managed.write(dict([A]))
+        assert managed.has_replacement() is (how in ("renamed over", "kept as a copy"))
         assert [] == disk.steps
         assert how == "unlinked" or b"node-a" not in (path if path.exists() else other).read_bytes()
 
@@ -544,7 +555,7 @@ def test_a_mounted_file_that_was_deleted_on_the_host_counts_as_replaced() -> Non
     """A container still finds the old file at the path after the host has put another one in its place."""
     with hosts_file(b"127.0.0.1 localhost\n") as (path, _), path.open("r+b") as opened, Disk() as disk:
         path.unlink()
-        mounted = open_as(opened.fileno(), f"/proc/self/fd/{opened.fileno()}")
+        mounted = manage(open_as(opened.fileno()), Path(f"/proc/self/fd/{opened.fileno()}"))
         with pytest.raises(OSError, match="replaced"):
             mounted.write(dict([A]))
         assert [] == disk.steps
@@ -557,7 +568,7 @@ def test_the_hosts_file_is_open_only_in_this_process(tmp_path: Path) -> None:
     fd = open_hosts_file(str(path))
     try:
         assert not os.get_inheritable(fd)
-        open_as(fd, path).write(dict([A]))
+        open_as(fd).write(dict([A]))
     finally:
         os.close(fd)
     assert LINES[:1] == ours_in(path.read_bytes())
@@ -656,9 +667,10 @@ def test_all_managed_lines_can_be_removed_from_a_locked_file(monkeypatch: pytest
             assert b"127.0.0.1 localhost\n" == path.read_bytes()
             fcntl.fcntl(other, fcntl.F_OFD_SETLK, UNLOCK)
         file.write(dict([A]))
+        managed = manage(file, path)
         moved = path.rename(path.with_name("moved"))
         with pytest.raises(OSError, match="replaced"):
-            clear(file)
+            managed.write({}, at_exit=True)
         assert b"node-a" in moved.read_bytes()
 
 
@@ -946,7 +958,7 @@ def test_the_name_of_this_host_is_taken_even_if_the_node_has_another_name(tmp_pa
     path = tmp_path / "hosts"
     path.write_bytes(b"192.0.2.1 printer\n")
     with path.open("r+b") as file:
-        hosts = open_as(file.fileno(), path, host_name="Web.Example.org")
+        hosts = manage(open_as(file.fileno()), path, host_name="Web.Example.org")
         assert hosts.read_taken_names() | hosts.host_names == {"printer", "web.example.org", "web"}
 
 
@@ -955,7 +967,7 @@ def test_reading_a_small_file_takes_a_small_buffer() -> None:
     with hosts_file(b"192.168.1.1 git\n") as (_, file):
         tracemalloc.start()
         try:
-            assert file.read_taken_names() == {"git"}
+            assert parse_names(file.read()) == {"git"}
             _, peak_bytes = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
@@ -967,7 +979,7 @@ def test_a_file_that_grows_just_before_it_is_read_is_read_in_full() -> None:
         before = path.stat()
         path.write_bytes(b"192.168.1.1 git\n192.168.1.2 mail\n")
         with mock.patch.object(os, "fstat", return_value=before):
-            assert file.read_taken_names() == {"git", "mail"}
+            assert parse_names(file.read()) == {"git", "mail"}
 
 
 # --- further names ---------------------------------------------------------------------------------------------------
@@ -1006,7 +1018,7 @@ def test_only_a_missing_first_line_counts_as_a_removal(tmp_path: Path) -> None:
     path = tmp_path / "hosts"
     path.write_bytes(LINES[0])
     with path.open("r+b") as opened:
-        file = open_as(opened.fileno(), path)
+        file = open_as(opened.fileno())
         assert not file.write(dict([A]), {"self.mesh": B[0]})
         path.write_bytes(b"")
         assert file.write(dict([A]), {"self.mesh": B[0]})

@@ -77,8 +77,8 @@ class History:
     contents: list[bytes] = field(default_factory=list)
     addresses: dict[str, Address] = field(default_factory=dict)
 
-    def open(self, interface: str = "wgoverlay", kind: type[HostsFile] = HostsFile) -> HostsFile:
-        return kind(self.opened.fileno(), str(self.path), make_banner(interface))
+    def open(self, interface: str = "wgoverlay") -> HostsFile:
+        return HostsFile(self.opened.fileno(), make_banner(interface))
 
     def record(self) -> None:
         self.contents.append(self.path.read_bytes())
@@ -279,8 +279,8 @@ def test_the_file_stops_growing_although_every_name_is_new(history: History, nod
 
 
 @pytest.fixture
-def released_writer() -> type[HostsFile]:
-    """Return the class with which release 1.0.0 writes the file."""
+def released(history: History) -> HostsFile:
+    """Return the object with which release 1.0.0 writes the file."""
     shown = subprocess.run(
         ["git", "-c", "safe.directory=*", "show", f"{RELEASE_1_0}:privhelper/hosts.py"],
         cwd=Path(__file__).parent,
@@ -289,17 +289,15 @@ def released_writer() -> type[HostsFile]:
     )
     needs(shown.returncode == 0, f"git history back to {RELEASE_1_0}")
     module = ModuleType("released_hosts")
-    exec(shown.stdout, module.__dict__)
-    return module.HostsFile
+    exec(shown.stdout.replace(b"privhelper.addressing", b"privhelper.bounds"), module.__dict__)
+    return module.HostsFile(history.opened.fileno(), str(history.path), make_banner("wgoverlay"))
 
 
 @pytest.mark.parametrize("nodes", [2, 30])
-def test_the_file_of_release_1_0_is_taken_over_where_it_is(
-    history: History, released_writer: type[HostsFile], nodes: int
-) -> None:
+def test_the_file_of_release_1_0_is_taken_over_where_it_is(history: History, released: HostsFile, nodes: int) -> None:
     """Its names lie across the ends of reads, and its end is anywhere."""
     visitors, staying = history.invent_names(nodes), history.invent_names(2)
-    history.churn(history.open(kind=released_writer), staying, visitors, 5)
+    history.churn(released, staying, visitors, 5)
     history.record()
 
     file = history.open()
@@ -315,12 +313,11 @@ def test_the_file_of_release_1_0_is_taken_over_where_it_is(
 
 
 @pytest.mark.parametrize("nodes", [2, 30])
-def test_release_1_0_takes_the_file_back(history: History, released_writer: type[HostsFile], nodes: int) -> None:
+def test_release_1_0_takes_the_file_back(history: History, released: HostsFile, nodes: int) -> None:
     visitors = history.invent_names(nodes)
     history.churn(history.open(), [], visitors, 10)
     history.record()
 
-    released = history.open(kind=released_writer)
     history.write(released, visitors)
     assert (len(history.contents), released.read_taken_names()) == (1, {"localhost"})
 

@@ -1,7 +1,7 @@
 """The connection to wireguard-go: the exact bytes of each request, and the reaction to every kind of answer.
 
-The tests need no thread. They put each answer into the socket before the request, and the code under test cannot notice
-this.
+The requests come from the warden's `Device`, as the helper's commands. The tests need no thread, because they put each
+answer into the socket before the request.
 """
 
 from __future__ import annotations
@@ -9,9 +9,11 @@ from __future__ import annotations
 import errno
 import os
 import re
+import select
 import socket
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
@@ -19,15 +21,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper import wireguard
+from privhelper import wireguard_go
+from privhelper.bounds import Network
 from privhelper.protocol import Reading
 from privhelper.wireguard_go import UserspaceDevice
+from tests.contract.served_helper import InlineHelper, make_bounds, make_commands
 from tests.unit.warden.helper_with_fakes import PINNED
+from wesher.warden.helper_client import Device
 from wesher.warden.protocol import Op, Peer, encode_reply
 
 KEY, KEY2 = b"\x11" * 32, b"\x22" * 32
 PEER = Peer(KEY, ip_address("192.0.2.7"), ip_address("10.1.2.3"), "node-a")
-PEER6 = Peer(KEY2, ip_address("2001:db8::7"), ip_address("fd00::3"), "node-b")
+PEER6 = Peer(KEY2, ip_address("2a01:4f8::7"), ip_address("fd00::3"), "node-b")
+PORT = PINNED.wireguard_port
 OK = "errno=0\n\n"
 SECRET = "5ec2e7" * 10 + "5ec2"
 
@@ -35,10 +41,13 @@ SECRET = "5ec2e7" * 10 + "5ec2"
 class WireGuardGo:
     """The other end of the connection. It sends prepared answers, and shows the requests."""
 
-    def __init__(self) -> None:
+    def __init__(self, overlay_net: Network = PINNED.overlay_net) -> None:
         self._socket, ours = socket.socketpair()
         self._socket.settimeout(5)
-        self.device = UserspaceDevice(ours, replace(PINNED, keepalive=25))
+        self.helpers_device = UserspaceDevice(ours, PORT, keepalive=25)
+        self._lifeline = socket.socketpair()
+        commands = make_commands(make_bounds(replace(PINNED, overlay_net=overlay_net)), device=self.helpers_device)
+        self.device = Device(InlineHelper(commands), PORT, self._lifeline[0])
 
     def prepare_answer(self, answer: str | bytes) -> None:
         """Put an answer into the socket."""
@@ -58,45 +67,51 @@ class WireGuardGo:
             return False
         return True
 
-    def close(self) -> None:
-        """End wireguard-go."""
+    def is_given_up(self) -> bool:
+        """Return whether the warden's lifeline is readable, which makes it stop the node."""
+        return bool(select.select([self._lifeline[0]], [], [], 0)[0])
+
+    def exit(self) -> None:
         self._socket.close()
+
+    def close(self) -> None:
+        for opened in (self._socket, self.helpers_device.socket, *self._lifeline):
+            opened.close()
 
 
 @pytest.fixture
 def wg() -> Iterator[WireGuardGo]:
     """Yield a wireguard-go. Its `device` is connected to it."""
-    go = WireGuardGo()
-    yield go
-    go.close()
-    go.device.socket.close()
+    with closing(WireGuardGo()) as go:
+        yield go
 
 
-def set_peer(device: UserspaceDevice, peer: Peer = PEER, *, sets_endpoint: bool = True) -> None:
+def set_peer(device: Device, peer: Peer = PEER, *, sets_endpoint: bool = True) -> None:
     device.set_peer(peer, [ip_network(peer.overlay_addr)], sets_endpoint=sets_endpoint, replaces_ips=True)
 
 
 PEER_LINES = "persistent_keepalive_interval=25 replace_allowed_ips=true"
-REQUESTS: dict[str, Callable[[UserspaceDevice], object]] = {
+REQUESTS: dict[str, Callable[[Device], object]] = {
     f"set=1 public_key={KEY.hex()} endpoint=192.0.2.7:51820 {PEER_LINES} allowed_ip=10.1.2.3/32": set_peer,
-    f"set=1 public_key={KEY2.hex()} endpoint=[2001:db8::7]:4000 {PEER_LINES} allowed_ip=fd00::3/128": (
+    f"set=1 public_key={KEY2.hex()} endpoint=[2a01:4f8::7]:4000 {PEER_LINES} allowed_ip=fd00::3/128": (
         lambda device: set_peer(device, replace(PEER6, nat_port=4000))
     ),
     f"set=1 public_key={KEY.hex()} {PEER_LINES} allowed_ip=10.1.2.3/32": (
         lambda device: set_peer(device, sets_endpoint=False)
     ),
     f"set=1 public_key={KEY.hex()} remove=true": lambda device: device.remove_peer(KEY),
-    f"set=1 replace_peers=true private_key={'00' * 32}": UserspaceDevice.clear,
-    "set=1 listen_port=51820": UserspaceDevice.listen,
-    "get=1": UserspaceDevice.read,
+    f"set=1 replace_peers=true private_key={'00' * 32}": Device.clear,
+    "set=1 listen_port=51820": Device.listen,
+    "get=1": Device.read,
 }
 
 
 @pytest.mark.parametrize("lines", REQUESTS)
-def test_each_request_has_exactly_these_lines(lines: str, wg: WireGuardGo) -> None:
-    wg.prepare_answer(OK)
-    REQUESTS[lines](wg.device)
-    assert wg.read_requests() == [*lines.split(), "", ""]
+def test_each_request_has_exactly_these_lines(lines: str) -> None:
+    with closing(WireGuardGo(ip_network("fd00::/8") if "fd00::" in lines else PINNED.overlay_net)) as wg:
+        wg.prepare_answer(OK)
+        REQUESTS[lines](wg.device)
+        assert wg.read_requests() == [*lines.split(), "", ""]
 
 
 def test_a_batch_is_one_request_with_its_changes_in_order(wg: WireGuardGo) -> None:
@@ -106,14 +121,30 @@ def test_a_batch_is_one_request_with_its_changes_in_order(wg: WireGuardGo) -> No
         set_peer(wg.device, sets_endpoint=False)
     lines = f"set=1 public_key={KEY2.hex()} remove=true public_key={KEY.hex()} {PEER_LINES} allowed_ip=10.1.2.3/32"
     assert wg.read_requests() == [*lines.split(), "", ""]
+    assert not wg.is_given_up()
 
 
 def test_a_batch_that_has_failed_somewhere_ends_the_connection(wg: WireGuardGo) -> None:
-    """The helper then exits, because its books may lack a peer that wireguard-go still has."""
+    """The warden then stops the node, because its books may lack a peer that wireguard-go still has."""
     wg.prepare_answer("errno=22\n\n")
     with pytest.raises(OSError, match=os.strerror(errno.EINVAL)), wg.device.batch():
         wg.device.remove_peer(KEY)
-    assert wg.is_disconnected()
+    assert wg.is_given_up()
+
+
+def test_a_batch_with_one_record_out_of_bounds_changes_nothing_and_ends_the_connection(wg: WireGuardGo) -> None:
+    def send_batch() -> None:
+        with wg.device.batch():
+            wg.device.remove_peer(KEY)
+            set_peer(wg.device, PEER6)
+
+    with pytest.raises(PermissionError):
+        send_batch()
+    assert wg.is_given_up()
+
+    wg.prepare_answer(OK)
+    wg.device.read()
+    assert wg.read_requests() == ["get=1", "", ""]
 
 
 ANSWER = f"""private_key={SECRET}
@@ -140,7 +171,7 @@ def test_a_reading_has_the_peers_and_never_the_private_key(wg: WireGuardGo) -> N
     for answer, reading in ((ANSWER, READING), (f"private_key={SECRET}\n{OK}", Reading(True, 0, b""))):
         wg.prepare_answer(answer)
         assert wg.device.read() == reading
-    assert SECRET not in repr(READING) + repr(vars(wg.device))
+    assert SECRET not in repr(READING) + repr(vars(wg.device)) + repr(vars(wg.helpers_device))
 
 
 @pytest.mark.parametrize("line", [f"private_key={'77' * 32}\n", ""])
@@ -164,16 +195,16 @@ def test_an_answer_can_come_in_pieces(size: int) -> None:
             piece, self._rest = self._rest[:size], self._rest[size:]
             return piece
 
-    assert READING == UserspaceDevice(Piecemeal(), PINNED).read()  # type: ignore[arg-type]
+    assert READING == UserspaceDevice(Piecemeal(), PORT, 0).read()  # type: ignore[arg-type]
 
 
-CALLS = [set_peer, UserspaceDevice.read, UserspaceDevice.clear]
+CALLS = [set_peer, Device.read, Device.clear]
 
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.EPERM, errno.EADDRINUSE, 4095])
 def test_an_error_of_wireguard_go_raises_os_error_and_the_connection_stays(
-    call: Callable[[UserspaceDevice], object], code: int, wg: WireGuardGo
+    call: Callable[[Device], object], code: int, wg: WireGuardGo
 ) -> None:
     """wireguard-go sends the number of an error with a minus."""
     wg.prepare_answer(f"errno=-{code}\n\n")
@@ -201,7 +232,7 @@ GARBAGE = {
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("name", GARBAGE)
 def test_an_invalid_answer_raises_os_error_and_closes_the_connection(
-    call: Callable[[UserspaceDevice], object], name: str, wg: WireGuardGo
+    call: Callable[[Device], object], name: str, wg: WireGuardGo
 ) -> None:
     """Otherwise the rest of the answer could be taken for the next one."""
     wg.prepare_answer(GARBAGE[name])
@@ -212,10 +243,10 @@ def test_an_invalid_answer_raises_os_error_and_closes_the_connection(
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_the_end_of_wireguard_go_raises_os_error(call: Callable[[UserspaceDevice], object], wg: WireGuardGo) -> None:
+def test_the_end_of_wireguard_go_raises_os_error(call: Callable[[Device], object], wg: WireGuardGo) -> None:
     """Here wireguard-go ends in the middle of its answer."""
     wg.prepare_answer("errno=0\n")
-    wg.close()
+    wg.exit()
     with pytest.raises(OSError, match="does not answer"):
         call(wg.device)
 
@@ -223,8 +254,8 @@ def test_the_end_of_wireguard_go_raises_os_error(call: Callable[[UserspaceDevice
 def test_a_missing_answer_raises_os_error_and_closes_the_connection(
     monkeypatch: pytest.MonkeyPatch, wg: WireGuardGo
 ) -> None:
-    """A late answer would be taken for the next one. The closed connection ends the helper."""
-    monkeypatch.setattr(wireguard, "ANSWER_TIMEOUT_S", 0.05)
+    """A late answer would be taken for the next one. The closed connection stops the node."""
+    monkeypatch.setattr(wireguard_go, "ANSWER_TIMEOUT_S", 0.05)
     with pytest.raises(OSError, match="does not answer"):
         wg.device.read()
     assert wg.is_disconnected()
@@ -232,7 +263,7 @@ def test_a_missing_answer_raises_os_error_and_closes_the_connection(
 
 def test_an_endless_answer_raises_os_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the answer could fill the memory."""
-    monkeypatch.setattr(wireguard, "MAX_ANSWER_BYTES", 1000)
+    monkeypatch.setattr(wireguard_go, "MAX_ANSWER_BYTES", 1000)
 
     class Endless:
         def __init__(self) -> None:
@@ -251,7 +282,7 @@ def test_an_endless_answer_raises_os_error(monkeypatch: pytest.MonkeyPatch) -> N
 
     connection = Endless()
     with pytest.raises(OSError, match="does not answer"):
-        UserspaceDevice(connection, PINNED).read()  # type: ignore[arg-type]
+        UserspaceDevice(connection, PORT, 0).read()  # type: ignore[arg-type]
     assert connection.is_closed
 
 
@@ -278,7 +309,6 @@ def test_every_answer_gives_a_reading_that_fits_into_a_reply_or_os_error(answer:
         encode_reply(Op.READ, errno=error.errno)
     finally:
         go.close()
-        go.device.socket.close()
 
 
 @pytest.mark.parametrize(

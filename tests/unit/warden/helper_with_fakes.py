@@ -1,4 +1,4 @@
-"""The helper's first tier on a fake machine, with a clock that the test moves. It gets requests as bytes."""
+"""The warden's logic on a fake machine, with a clock that the test moves. It gets requests as bytes."""
 
 from __future__ import annotations
 
@@ -129,8 +129,8 @@ class Helper:
     def reload(self, allow: tuple[AccessRule, ...], aliases: tuple[Alias, ...] = ()) -> None:
         """Give the running helper new access rules and aliases, as root does. Raises OSError."""
         patterns = {rule.pattern: rule.pattern for rule in allow}
-        preparation = [[pattern] for pattern in patterns if pattern not in self.machine.access.sets]
-        self.mesh.replace_rules(NewRules(allow, patterns, preparation, allow, self.mesh.greeting, aliases))
+        self.machine.access.new_rules = allow
+        self.mesh.replace_rules(NewRules(allow, patterns, 0, self.mesh.greeting, aliases))
         self.pinned = replace(self.pinned, allow=allow, aliases=aliases)
 
     # --- requests

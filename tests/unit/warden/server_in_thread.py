@@ -13,9 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
-from unittest import mock
 
-from privhelper.wireguard_go import UserspaceDevice
 from tests.lab.until import bound, until
 from tests.unit.warden.helper_with_fakes import Helper
 from wesher.agent.helper.client import encode_request
@@ -164,11 +162,10 @@ class Serving:
         notify = ServiceManager(manager.environment if manager is not None else {})
         if notify._socket is not None:
             self._open.append(notify._socket)
-        if with_device:
-            connection, self.wireguard = self._pair(socket.SOCK_STREAM)
-            self.helper.mesh.device = mock.Mock(UserspaceDevice, wraps=self.helper.device, socket=connection)
         lifetime = Lifetime(time.monotonic(), linger, has_successor)
         self.server = Server(self.helper.mesh, lifetime, notify, catch_signals(), Log())
+        if with_device:
+            self.server.wireguard_go_lifeline, self.wireguard = self._pair(socket.SOCK_STREAM)
 
         if linger is None:
             self.server.agent, agent_end = self._pair(socket.SOCK_SEQPACKET)

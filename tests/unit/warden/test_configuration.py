@@ -1,4 +1,4 @@
-"""The text by which the launcher gives its data to the helper. Nothing is lost or changed on the way."""
+"""The text by which the launcher gives its data to the warden. Nothing is lost or changed on the way."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ starts = st.builds(
     link=numbers,
     keeps_link=st.booleans(),
     public_key=keys,
-    family=numbers,
+    helper_pid=numbers,
+    helper_port=numbers,
+    hosts_identity=st.none() | st.tuples(numbers, numbers),
     resolvers=st.lists(addresses, max_size=3).map(tuple),
     host_name=st.text(max_size=64),
     link_address=st.none() | addresses,
@@ -33,7 +35,7 @@ starts = st.builds(
     revoked=st.frozensets(keys, max_size=3),
     greeting=st.binary(),
     access_sets=st.dictionaries(printable(64), printable(64), max_size=3),
-    descriptors=st.dictionaries(st.sampled_from(["routing", "changes", "wireguard", "agent", "hosts"]), numbers),
+    descriptors=st.dictionaries(st.sampled_from(["routing", "changes", "helper", "agent", "names"]), numbers),
     agent_uid=st.integers(-1, 2**32 - 2),
     linger=st.integers(0, 86400),
     children=st.integers(0, 2),
@@ -45,6 +47,6 @@ starts = st.builds(
 
 @pytest.mark.full
 @given(starts)
-def test_the_helper_reads_the_data_that_the_launcher_wrote(start: Configuration) -> None:
+def test_the_warden_reads_the_data_that_the_launcher_wrote(start: Configuration) -> None:
     """This holds for all values that the options can have."""
     assert start == Configuration.from_json(encode_configuration(start))

@@ -52,9 +52,9 @@ def index(routing: Netlink) -> int:
 
 @pytest.fixture
 def changes(routing: Netlink, index: int) -> Iterator[Host]:
-    """Yield a reader for the notifications that come after the set-up."""
-    with closing(connect(socket.NETLINK_ROUTE, GROUPS)) as notifications:
-        yield Host(routing, notifications, PINNED, index)
+    """Yield a reader for the notifications that come after the set-up. It asks through a socket of its own."""
+    with closing(links.open_rtnetlink()) as own, closing(connect(socket.NETLINK_ROUTE, GROUPS)) as notifications:
+        yield Host(own, notifications, routing.port, PINNED, index)
 
 
 @pytest.fixture

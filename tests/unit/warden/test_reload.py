@@ -9,11 +9,13 @@ import signal
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryFile
 from unittest import mock
 
 import pytest
 
 from privhelper.netlink import Change
+from tests.contract.served_helper import make_access_sets
 from tests.unit.warden.helper_with_fakes import OWNED, OWNER, A, Helper, signed
 from tests.unit.warden.server_in_thread import Start
 from wesher.agent.helper.client import PinnedPolicy
@@ -68,19 +70,33 @@ def read_greeting(helper: Helper) -> PinnedPolicy:
 def test_the_helper_commits_what_root_has_compiled(files: Files, helper: Helper) -> None:
     before = read_greeting(helper)
     files.rules.write_bytes(encode())
-    assert files.reloader.reload(helper.mesh)
+    netfilter = mock.Mock()
+    with files.rules.open("rb") as helpers_file:
+        helper.mesh.access = make_access_sets(netfilter, helper.pinned, helpers_file.fileno())
+        assert files.reloader.reload(helper.mesh)
 
     assert helper.hosts.further == {"wiki": A.overlay_addr}
-    sets = {"node-a": "ipv4_node_2da"}  # a node gains nothing by calling itself anna
-    assert helper.mesh.access.mock_calls == [
-        mock.call.prepare(sets, TRANSACTIONS[:1]),
-        mock.call.grant(A.overlay_addr, {"node-a"}),
-        mock.call.switch(sets, TRANSACTIONS[1]),
-    ]
+    preparation, (grant,), switch = (call.args[0][1:-1] for call in netfilter.change_together.call_args_list)
+    assert [preparation, switch] == TRANSACTIONS
+    assert b"ipv4_node_2da\0" in grant.body  # a node gains nothing by calling itself anna
+    assert A.overlay_addr.packed in grant.body
     after = read_greeting(helper)
     assert (after.allow, [*map(str, after.guests)]) == (parse_access_rules(NEW), [GUESTS])
     assert replace(after, allow=OLD, guests=()) == before
     assert files.receipt.read_bytes() == b"\0"
+
+
+def test_the_helper_refuses_other_rules_than_the_warden_has_read(files: Files, helper: Helper) -> None:
+    """Root has written the file again between the two reads."""
+    files.rules.write_bytes(encode())
+    netfilter = mock.Mock()
+    with TemporaryFile(buffering=0) as helpers_file:
+        helpers_file.write(encode("node-a:22"))
+        helper.mesh.access = make_access_sets(netfilter, helper.pinned, helpers_file.fileno())
+        assert files.reloader.reload(helper.mesh)
+
+    assert files.receipt.read_bytes() == bytes([errno.EPERM])
+    assert (helper.mesh.pinned.allow, netfilter.mock_calls) == (OLD, [])
 
 
 def test_rules_are_loaded_only_once_they_are_complete_and_then_never_again(files: Files, helper: Helper) -> None:

@@ -362,7 +362,7 @@ def test_the_port_of_a_nat_is_accepted_only_on_the_internet_or_for_a_carrier(
 
 
 def test_an_overlay_net_of_public_addresses_has_no_nat_in_it() -> None:
-    assert not is_nat_endpoint(replace(PINNED, overlay_net=ip_network("44.0.0.0/8")), ip_address("44.0.0.7"), 5000)
+    assert not is_nat_endpoint(ip_network("44.0.0.0/8"), ip_address("44.0.0.7"), 5000)
 
 
 # --- the hosts verdict -------------------------------------------------------------------------------------------
@@ -523,7 +523,7 @@ def test_an_address_that_another_instance_holds_goes_only_to_a_peer_if_it_has_ha
 
 @pytest.mark.parametrize(("text", "is_public"), [("2002:ffff::1", False), ("2003::1", True), ("3000::1", True)])
 def test_a_nat_may_be_anywhere_in_global_ipv6_space_except_in_6to4(text: str, is_public: bool) -> None:
-    assert is_nat_endpoint(PINNED, ip_address(text), 5000) is is_public
+    assert is_nat_endpoint(PINNED.overlay_net, ip_address(text), 5000) is is_public
 
 
 def test_a_proof_without_a_prefix_has_no_token_scope() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from ipaddress import ip_network
 from types import SimpleNamespace
 
 import pytest
@@ -48,7 +49,13 @@ class Client:
         status = PeerStatus(self.peers["peer"].public_key, self.peers[in_use].overlay_addr, 0, 0, 0)
         helper = SimpleNamespace(read_status=lambda: asyncio.sleep(0, [status]))
         session = SimpleNamespace(
-            pinned=SimpleNamespace(public_key=own_key, accepted_subnets=[], wireguard_port=51820, owners=()),
+            pinned=SimpleNamespace(
+                public_key=own_key,
+                accepted_subnets=[],
+                wireguard_port=51820,
+                owners=(),
+                overlay_net=ip_network("10.0.0.0/8"),
+            ),
             active_peers=self.peers,
         )
         known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
