@@ -24,6 +24,7 @@ from wesher.launcher.sandbox.profiles import (
     HELPER_PROFILE,
     LOG_PROFILE,
     OWN_PID,
+    WARDEN_PROFILE,
     Comparison,
     Profile,
     SyscallRule,
@@ -31,6 +32,7 @@ from wesher.launcher.sandbox.profiles import (
 
 PROFILES: Final[Mapping[str, Profile]] = {
     "agent": AGENT_PROFILE,
+    "warden": WARDEN_PROFILE,
     "helper": HELPER_PROFILE,
     "log process": LOG_PROFILE,
     "wireguard-go": BUNDLED_WIREGUARD_GO_PROFILE,

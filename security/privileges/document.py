@@ -44,7 +44,7 @@ Subject to the usual file permissions, Landlock allows the following:
   only remove files from its runtime directory.
 - wireguard-go can read and execute its own program and libraries, and read five files that Go and the C library need.
 - The log process can read and execute programs and libraries.
-- The helper can't open any file.
+- The warden and the helper can't open any file.
 
 Landlock doesn't restrict stat(2), so a process that may call it can still see which files exist.""",
     "Network": """\
@@ -55,7 +55,7 @@ discard port, which that table allows at any address.""",
     "Memory": "",
     "Signals": """\
 seccomp lets only wireguard-go send signals, and only to its own threads. From Linux 6.12 on, Landlock restricts signals
-too. The helper is exempt from that, or the kernel couldn't kill wireguard-go when the helper dies.""",
+too. The warden is exempt from that, or the kernel couldn't kill the helper and wireguard-go when the warden dies.""",
 }
 
 _CALLS: Final = """\
@@ -69,8 +69,8 @@ applies to each of them. Only the bundled wireguard-go gets the options of `IPPR
 - An errno name: the call fails with that error.
 - `0, not done`: the call reports success without doing anything.
 
-Any call or argument that isn't listed kills the agent or the helper. The log process and wireguard-go come from other
-projects, so they get ENOSYS instead. A system call for another architecture kills any of the four.
+Any call or argument that isn't listed kills the agent, the warden or the helper. The log process and wireguard-go come
+from other projects, so they get ENOSYS instead. A system call for another architecture kills any of the five.
 """
 
 

@@ -29,12 +29,12 @@ from tests.lab.backends import USERSPACE
 from tests.lab.lab import wesher_command
 from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, KEY_FILE, USERS, status
 from tests.lab.namespaces import ENV
-from tests.lab.processes import descriptors, proc_status
+from tests.lab.processes import all_of, descriptors, proc_status
 from tests.lab.split_layout import as_user, start_split
 from wesher.common.host.users import is_mdwe_supported
 from wesher.launcher.log_process import COMMAND
 
-COLUMNS: Final = ("agent", "helper", "log process", "wireguard-go")
+COLUMNS: Final = ("agent", "warden", "helper", "log process", "wireguard-go")
 NOT_THERE: Final = "not there"
 SPLIT: Final = "; split: "
 Table = dict[str, dict[str, str | None]]
@@ -114,10 +114,10 @@ def _places(options: Sequence[str]) -> Iterator[tuple[Place, Place]]:
         for node in (first, second):
             until(partial(status, node), 15, f"{node.name} is up")
         found = {_name_of(argv): pid for pid, argv in children(terminal.pid).items()}
-        halves = {"agent": split.agent_pid, "helper": split.pid}
+        services = {"agent": split.agent_pid, "warden": split.pid, "helper": all_of(split)["helper"]}
         yield (
             _place(first, {name: found[name] for name in COLUMNS}),
-            _place(second, halves, {"wireguard-go": split.wireguard_pid}),
+            _place(second, services, {"wireguard-go": split.wireguard_pid}),
         )
 
 
@@ -127,7 +127,7 @@ def _place(node: Node, found: Mapping[str, int], besides: Mapping[str, int] = Ma
 
 
 def _name_of(argv: list[str]) -> str:
-    modules = {"wesher.agent": "agent", "privhelper": "helper", COMMAND[-1]: "log process"}
+    modules = {"wesher.agent": "agent", "wesher.warden": "warden", "privhelper": "helper", COMMAND[-1]: "log process"}
     return next((name for module, name in modules.items() if module in argv), Path(argv[0]).name)
 
 

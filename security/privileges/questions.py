@@ -205,7 +205,10 @@ _STATE: Final = "/var/lib/wesher"
 _RUNTIME: Final = "/run/wesher"
 
 STRANGER: Final = "another process of its uid"
-SIGNALLED: Final = ("the agent", "the helper", "the log process", "wireguard-go", "a process of root's", STRANGER)
+SIGNALLED: Final = (
+    *("the agent", "the warden", "the helper", "the log process", "wireguard-go"),
+    *("a process of root's", STRANGER),
+)
 
 TABLES: Final[dict[str, dict[str, Question]]] = {
     "Files": {

@@ -44,7 +44,8 @@ def test_the_document_would_be_different_without_a_sandbox() -> None:
                 if cell is not None and cell != claimed[title][row][name]:
                     differing.add((row, name))
 
-    assert differing >= {(row, name) for row in ("seccomp", "limits") for name in ("agent", "helper", "log process")}
+    sandboxed = ("agent", "warden", "helper", "log process")
+    assert differing >= {(row, name) for row in ("seccomp", "limits") for name in sandboxed}
     if None not in observed["Processes"]["securebits"].values():
         assert "yes" == observed["Files"]["read a program in /usr"]["agent"]
         assert "yes" == observed["Network"]["send UDP anywhere"]["log process"]

@@ -23,13 +23,13 @@ from wesher.launcher.sandbox.seccomp import resolve_syscall_number
 pytestmark = pytest.mark.needs(seccomp.is_available(), "seccomp")
 
 SOURCE = (Path(__file__).parent / "calls_under_profile.py").read_text()
-PROFILES = ("HELPER", "AGENT", "LOG", "WIREGUARD_GO")
+PROFILES = ("HELPER", "WARDEN", "AGENT", "LOG", "WIREGUARD_GO")
 NUMBERS = range(601)
 X32 = 0x40000000
 I386_GETPID = 20
 
 KILLED, DONE = "SIGSYS", "done"
-NOT_ALLOWED = {"HELPER": KILLED, "AGENT": KILLED, "LOG": "ENOSYS", "WIREGUARD_GO": "ENOSYS"}
+NOT_ALLOWED = {"HELPER": KILLED, "WARDEN": KILLED, "AGENT": KILLED, "LOG": "ENOSYS", "WIREGUARD_GO": "ENOSYS"}
 """The result of a call that no rule allows."""
 CARRIED_OUT = "carried out"
 """`done`, or an error from the kernel itself."""
@@ -155,6 +155,7 @@ OTHER_IOCTLS = (
 WIREGUARDS_IOCTLS = (0x800454D2, 0x400454D0, 0x8921, 0x8933)  # TUNGETIFF, TUNSETOFFLOAD, SIOCGIFMTU, SIOCGIFINDEX
 INTERFACES_ADDRESS = {
     "AGENT": (0x8912, 0x8913, 0x891B, 0x8933),  # SIOCGIFCONF, SIOCGIFFLAGS, SIOCGIFNETMASK, SIOCGIFINDEX
+    "WARDEN": (),
     "HELPER": (),
 }
 
@@ -175,18 +176,26 @@ def expected_ioctl(profile: str, arguments: tuple[int, ...]) -> str:
     return CARRIED_OUT if arguments[1] in (*IOCTLS, *INTERFACES_ADDRESS[profile]) else KILLED
 
 
-FCNTLS = {"AGENT": (1, 2, 3, 4), "HELPER": (1, 2, 3, 4, 37), "LOG": (1, 2, 3, 4), "WIREGUARD_GO": (1, 2, 3, 4, 1030)}
+FCNTLS = {
+    "AGENT": (1, 2, 3, 4),
+    "WARDEN": (1, 2, 3, 4),
+    "HELPER": (1, 2, 3, 4, 37),
+    "LOG": (1, 2, 3, 4),
+    "WIREGUARD_GO": (1, 2, 3, 4, 1030),
+}
 LEVELS = (0, 1, 6, 17, 41, 255, HIGH + 6)
 OPTIONS = (1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 17, 23, 25, 26, 30, 32, 33, 36, 49, 50, 83, 103, 104, HIGH + 1)
 GETSOCKOPTS = {  # SO_ERROR and UDP_SEGMENT; SO_PEERCRED; any of SOL_SOCKET
     "AGENT": ((1, 4), (17, 103)),
-    "HELPER": ((1, 17),),
+    "WARDEN": ((1, 17),),
+    "HELPER": (),
     "LOG": (),
     "WIREGUARD_GO": tuple(product((1,), OPTIONS)),
 }
 SETSOCKOPTS = {
     "AGENT": ((6, 1), (6, 12), (6, 25), (1, 13), (0, 11), (41, 25), (17, 104)),
-    "HELPER": ((1, 83),),
+    "WARDEN": ((1, 83),),
+    "HELPER": (),
     "LOG": (),
     "WIREGUARD_GO": ((1, 6), (1, 7), (1, 8), (0, 8), (41, 26), (41, 49)),
 }
@@ -263,11 +272,13 @@ def test_a_rule_allows_only_its_own_arguments(profile: str) -> None:
     assert Counter(found)[NOT_ALLOWED[profile]] > 100, "too few forbidden arguments were tried"
 
 
+OPENS_NOTHING = {
+    "EPERM": "open openat openat2 creat access faccessat faccessat2 readlink readlinkat",
+    "EAFNOSUPPORT": "socket socketpair",
+}
 REFUSED_WITH = {
-    "HELPER": {
-        "EPERM": "open openat openat2 creat access faccessat faccessat2 readlink readlinkat",
-        "EAFNOSUPPORT": "socket socketpair",
-    },
+    "HELPER": OPENS_NOTHING,
+    "WARDEN": OPENS_NOTHING,
     "AGENT": {"EPERM": "access faccessat faccessat2 readlink readlinkat", "EAFNOSUPPORT": "socketpair", DONE: "listen"},
 }
 """Calls that fail with these errors whatever their arguments are."""

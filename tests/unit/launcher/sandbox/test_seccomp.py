@@ -11,7 +11,7 @@ import pytest
 from tests.unit.launcher.child_process import run_in_child
 from wesher.launcher.sandbox import profiles, seccomp
 
-OURS = ("HELPER", "AGENT")
+OURS = ("HELPER", "WARDEN", "AGENT")
 
 pytestmark = pytest.mark.needs(seccomp.is_available(), "seccomp")
 
@@ -79,7 +79,11 @@ ARCHITECTURES_32_BIT = {"i386": pyseccomp.Arch.X86, "armhf": pyseccomp.Arch.ARM}
 CALLS_ON_32_BIT = {
     "HELPER": (
         "clock_gettime64 fcntl64 fsync ftruncate64 getpid getrandom ioctl mmap2 mremap munmap poll pread64 "
-        "pwrite64 recv recvfrom send setsockopt statx"
+        "pwrite64 recv recvfrom send statx"
+    ),
+    "WARDEN": (
+        "clock_gettime64 fcntl64 fsync getpid getrandom ioctl mmap2 mremap munmap poll pread64 pwrite64 recv recvfrom "
+        "send setsockopt statx"
     ),
     "AGENT": (
         "_llseek accept4 clock_getres_time64 clock_gettime64 close connect epoll_ctl epoll_wait fcntl64 fsync futex "
@@ -135,7 +139,8 @@ def test_on_i386_all_socket_calls_have_one_rule() -> None:
     this rule."""
     i386 = ARCHITECTURES_32_BIT["i386"]
     socket, bind = (pyseccomp.resolve_syscall(i386, call) for call in ("socket", "bind"))
-    for name, expected in (("AGENT", pyseccomp.ALLOW), ("HELPER", pyseccomp.ERRNO(errno.EAFNOSUPPORT))):
+    refused = pyseccomp.ERRNO(errno.EAFNOSUPPORT)
+    for name, expected in (("AGENT", pyseccomp.ALLOW), ("WARDEN", refused), ("HELPER", refused)):
         found = [
             rule for rule in seccomp.make_rules(getattr(profiles, f"{name}_PROFILE"), i386) if rule[1] in (socket, bind)
         ]
