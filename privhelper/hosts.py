@@ -201,8 +201,9 @@ class HostsFile:
                 self._give_back_room()
             self._erase_disabled_names()
             self._add_lines([*sorted(missing_lines & first_lines), *sorted(missing_lines - first_lines)])
-            if wanted_lines:
-                self._append(b"")  # ends the last line, if an editor or a crash has left it open
+            # An editor or a crash may have left the last line open. What the operator appends must not join one of ours.
+            if wanted_lines or self.read().rstrip().endswith(self._banner):
+                self._append(b"")
         finally:
             self._resting.clear()
             self._set_lock(fcntl.F_UNLCK)
