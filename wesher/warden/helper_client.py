@@ -173,7 +173,7 @@ class RemoteRouting:
         self._helper.call(action, [(to, route.is_blocking, route.sizes is not None, mtu, mss)])
 
     def replace_rules(self, action: RulesAction, rules: Sequence[Rule]) -> bool:
-        (was_missing,) = self._helper.call(action, [_list_rule_fields(rule) for rule in rules])
+        (was_missing,) = self._helper.call(action, [list_rule_fields(rule) for rule in rules])
         return bool(was_missing)
 
     def restore_link(self) -> None:
@@ -183,7 +183,7 @@ class RemoteRouting:
         self._helper.call(LinkAction.DELETE)
 
 
-def _list_rule_fields(rule: Rule) -> Fields:
+def list_rule_fields(rule: Rule) -> Fields:
     return (
         encode_network(rule.to),
         rule.table,
