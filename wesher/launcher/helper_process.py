@@ -18,7 +18,7 @@ from privhelper.routing import ALIAS
 from privhelper.sandbox import NoSandbox
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.names import SplitDomain
-from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, Contact, describe_value
+from wesher.common.config.options import SANDBOX_OFF, Contact, describe_value
 from wesher.common.host.files import identify_file
 from wesher.common.host.programs import BASE_ENVIRONMENT
 from wesher.common.host.syscalls import IN_ATTRIB, IN_CLOSE_WRITE, make_memfd, watch_file
@@ -41,7 +41,7 @@ from wesher.launcher.sandbox.prepare import PreparedSandbox, prepare_sandbox
 from wesher.launcher.sandbox.profiles import WARDEN_PROFILE
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reopen_for_append
 from wesher.launcher.wireguard.access_names import name_set
-from wesher.launcher.wireguard.access_table import empty_sets, open_access_table
+from wesher.launcher.wireguard.access_table import empty_sets
 from wesher.launcher.wireguard.blocking import block_subnets, open_names_record, restore_blocks_and_open_record
 from wesher.launcher.wireguard.dhcp_links import read_dhcp_links
 from wesher.launcher.wireguard.held_names import disable_lines_outside
@@ -118,8 +118,8 @@ def exec_helper(config: HelperConfig) -> NoReturn:
 
 
 def _set_up_and_exec(config: HelperConfig) -> NoReturn:
-    """Update the blocking routes, the loop filter and the access rules, and start the helper. Then open everything that
-    the warden needs, publish its settings, drop privileges, and exec it."""
+    """Update the blocking routes and the loop filter, and start the helper. Then open everything that the warden needs,
+    publish its settings, drop privileges, and exec it."""
     # Landlock must allow signals, or wireguard-go and the helper would not get their parent-death signal when the
     # warden exits. The warden still can't send any itself, because seccomp forbids that.
     prepared = prepare_sandbox(config.sandbox, WARDEN_PROFILE, Grants(signals=True))
@@ -136,7 +136,14 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
 
     # Remove the guests' names from the access rules, so that a node gains nothing by taking a guest's name.
     pinned_without_guests = replace(config.pinned, allow=Policy(config.pinned.allow, tuple(config.guests)).node_rules)
-    netfilter = _update_access_rules(config, pinned_without_guests, inheritance)
+
+    # The sets of the access rules may still hold the addresses of the last helper's peers, which grants them rights.
+    # The warden can't withdraw those rights unless it knows the addresses. It doesn't know them if the peers are gone,
+    # or if they are from a former --overlay-net. In both cases, empty the sets now.
+    are_peers_gone = not inheritance.peers
+    has_peer_from_former_net = None in inheritance.peers.values()  # None stands for an address outside the present net
+    if config.firewall.access is not None and (are_peers_gone or has_peer_from_former_net):
+        empty_sets(config.firewall.access, pinned_without_guests)
 
     reload_fds = {}
     if config.has_successor and config.pinned.owners:  # rules and guests need an owner
@@ -146,7 +153,7 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
         "routing": routing.socket.fileno(),
         "wireguard": _get_fileno(config.link.uapi if kernel_wireguard is None else kernel_wireguard.socket),
         "hosts": hosts_fd,
-        "netfilter": _get_fileno(netfilter),
+        "netfilter": _get_fileno(config.firewall.access),
         "rules": reload_fds.get("rules"),
     }
     helper = start_helper(
@@ -222,28 +229,6 @@ def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: i
     if hosts_fd is not None and not has_other_mesh:
         _remove_go_wesher_names(hosts_fd)
     return blocked_fd
-
-
-def _update_access_rules(
-    config: HelperConfig, pinned_without_guests: Pinned, inheritance: Inheritance
-) -> socket.socket | None:
-    """Write the nftables table of --allow, and return the socket that owns it. Without --allow, remove any old table
-    and return None."""
-    cluster_port = 0  # unused without --allow
-    if config.pinned.allow:
-        cluster_port = int(config.cluster_port or OPTIONS_BY_NAME["cluster-port"].default)
-    netfilter = open_access_table(config.pinned, cluster_port, config.firewall.stored, config.guests)
-    if netfilter is None:
-        return None
-
-    # The table's sets may still hold the addresses of the last helper's peers, which grants them rights. The new helper
-    # can't withdraw those rights unless it knows the addresses. It doesn't know them if the peers are gone, or if they
-    # are from a former --overlay-net. In both cases, empty the sets now.
-    are_peers_gone = not inheritance.peers
-    has_peer_from_former_net = None in inheritance.peers.values()  # None stands for an address outside the present net
-    if are_peers_gone or has_peer_from_former_net:
-        empty_sets(netfilter, pinned_without_guests)
-    return netfilter
 
 
 def _open_wardens_files(config: HelperConfig, blocked_fd: int | None, *, has_hosts_file: bool) -> dict[str, int | None]:

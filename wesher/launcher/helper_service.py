@@ -16,9 +16,10 @@ from contextlib import closing, suppress
 from typing import NamedTuple, NoReturn
 
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
-from wesher.common.config.options import SANDBOX_OFF, unquote_variables
+from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, unquote_variables
 from wesher.common.config.settings import Settings
 from wesher.common.host.files import umask
+from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.release import is_in_container
 from wesher.common.host.signals import obey_stop_signals
 from wesher.common.host.users import (
@@ -115,11 +116,12 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             hosts_fd = _open_hosts_file(pinned)
         agent_uid = None if agent.uid == user.uid else agent.uid
         guard = Guard(pinned, arguments.routes, arguments.forward_from, arguments.guests, agent_uid)
+        cluster_port = int(arguments.allowed_cluster_port or OPTIONS_BY_NAME["cluster-port"].default)
         if has_service_manager:  # wesher-egress.service confines the agent
             manager = ServiceManager(os.environ)
-            firewall = load_firewall(guard, None, manager=manager, stored=netfilter)
+            firewall = load_firewall(guard, None, manager=manager, stored=netfilter, cluster_port=cluster_port)
         else:
-            firewall = load_firewall(guard, _choose_egress(arguments, agent, user))
+            firewall = load_firewall(guard, _choose_egress(arguments, agent, user), cluster_port=cluster_port)
         spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
 
     if wireguard is None:  # no link could be reused
@@ -258,7 +260,9 @@ def _take_inherited_fds() -> _InheritedFds:
     listener = hosts_fd = netfilter = None
     for name, fd in sockets.take_listen_fds(os.environ, os.getpid()):
         if name == STORED_FD_NAME:
-            netfilter = socket.socket(fileno=fd)
+            stored = socket.socket(fileno=fd)  # a hostile warden may have put another socket into the store
+            if (stored.family, stored.proto) == (socket.AF_NETLINK, NETLINK_NETFILTER):
+                netfilter = stored
         elif name == "hosts" or stat.S_ISREG(os.fstat(fd).st_mode):
             hosts_fd = fd
         else:

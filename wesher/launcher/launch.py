@@ -140,7 +140,7 @@ def launch(plan: LaunchPlan) -> NoReturn:
         agent_uid = None if plan.agent_user == plan.helper_user else plan.agent_user.uid
         routes = [route.network for route in config.routes]
         guard = Guard(plan.pinned, routes, plan.forward_from, plan.guests, agent_uid)
-        firewall = load_firewall(guard, _choose_egress(plan))
+        firewall = load_firewall(guard, _choose_egress(plan), cluster_port=config.cluster_port)
 
         agents_end, helpers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         refuse_passed_fds(helpers_end)

@@ -4,6 +4,7 @@ Linux accepts a packet for any of its addresses on any interface, and a host tha
 The guard sees each packet before any NAT, and the first row that fits decides:
 
     a packet from a tunnel that is                                        is
+    subject to access rules whose table is missing                        dropped
     for one of this host's addresses, including a published port          accepted
     for a subnet in --routes                                              accepted
     anything else                                                         dropped
@@ -68,6 +69,15 @@ and then this one counts."""
 
 _ORIGIN_MARKS: Final = _FROM_INSIDE_MARK | _FROM_OUTSIDE_MARK
 
+FILTERED_MARK: Final = _FROM_INSIDE_MARK
+"""On a packet from a tunnel, which is no bridge, the same bit shows that the table of the access rules is there. That
+sets it at MARKING_PRIORITY, and clears it right after the guard.
+
+Before Linux 6.9, that table vanishes with its socket, and a hostile warden can make both the helper and systemd close
+theirs. The lasting copy of the guard then closes the tunnels."""
+
+MARKING_PRIORITY: Final = _DESTINATION_PRIORITY - 1
+
 _PASSING_MARK: Final = 1 << 25
 """The packet is addressed to another machine on the bridge. We only see it if br_netfilter is loaded, as by Docker."""
 
@@ -114,7 +124,10 @@ def list_chains(guard: Guard, own_addresses: Sequence[Network], *, has_bridge_ta
     for net in _list_destinations(guard.pinned, own_addresses):
         destinations.append(nft.match_destination(net) + nft.go_to(_TO_MESH))
 
-    from_tunnel = [nft.match_destination(subnet) + nft.accept() for subnet in guard.routes]
+    from_tunnel = []
+    if guard.pinned.allow:
+        from_tunnel.append(nft.match_without_mark(FILTERED_MARK) + nft.count_and_drop())
+    from_tunnel += [nft.match_destination(subnet) + nft.accept() for subnet in guard.routes]
     from_tunnel.append(nft.match_local_route(RouteKey.DESTINATION) + nft.accept())  # slower, so it comes second
     from_tunnel.append(nft.count_and_drop())
 

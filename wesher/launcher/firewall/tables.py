@@ -25,6 +25,7 @@ from typing import Final
 
 from privhelper.access import commit
 from privhelper.netlink import Change, Netlink, connect
+from wesher.common.config.options import OPTIONS_BY_NAME
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.nftables import TableFlag
@@ -40,9 +41,12 @@ from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sockets import store_socket
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.access_names import name_table
+from wesher.launcher.wireguard.access_table import open_access_table, remove_access_table
 from wesher.warden.service_manager import ServiceManager
 
 STORED_FD_NAME: Final = "access"  # the same socket owns the table of the access rules
+
+_DEFAULT_CLUSTER_PORT: Final = int(OPTIONS_BY_NAME["cluster-port"].default)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +63,7 @@ class KeeperJob:
 class Firewall:
     """What `load_firewall` has achieved."""
 
-    stored: socket.socket | None = None  # the netfilter socket that systemd is known to keep
+    access: socket.socket | None = None  # the socket that owns the table of the access rules, if there are any
     keeper: KeeperJob | None = None
     table: str = ""  # the copy that must exist while the helper runs
     egress: Egress | None = None  # what the agent is confined to
@@ -72,16 +76,26 @@ def load_firewall(
     *,
     manager: ServiceManager | None = None,
     stored: socket.socket | None = None,
+    cluster_port: int = _DEFAULT_CLUSTER_PORT,
 ) -> Firewall:
-    """Load both copies, and see to it that the owning socket stays open.
+    """Load the access rules and both copies of the guard, and see to it that the owning socket stays open.
 
     `manager` is the service manager, if it will start another helper after this one, and `stored` is the socket that it
     has kept from the last. If the kernel refuses the rules, this warns, or with access rules raises LaunchError.
     """
     interface = guard.pinned.interface
     lasting_table = name_lasting_table(interface)
+    access = None
     try:
         owner = stored or connect(NETLINK_NETFILTER)
+        if stored is None and manager is not None and store_socket(manager, owner, STORED_FD_NAME):
+            stored = owner
+
+        # The guard of a node with access rules closes the tunnels while their table is missing. So to lose no packet,
+        # that table comes before the guard, and goes after it.
+        if guard.pinned.allow:
+            access = open_access_table(guard.pinned, cluster_port, stored, guard.guests)
+
         netfilter = Netlink(owner)
         has_bridge_table = _load_lasting_copy(netfilter, guard, egress)
 
@@ -98,9 +112,9 @@ def load_firewall(
             raise LaunchError(str(fault)) from None
         messages.warn(str(fault))
         return Firewall(failure=str(error.strerror))
-
-    if stored is None and manager is not None and store_socket(manager, owner, STORED_FD_NAME):
-        stored = owner
+    finally:
+        if not guard.pinned.allow:
+            remove_access_table(interface, stored)
 
     keeper = None
     if stored is None or not owned_table or may_rules_be_copied:
@@ -109,7 +123,7 @@ def load_firewall(
             restoration.append(nft.add_chain(lasting_table, RESTORED_CHAIN))
         stale_table = name_table(interface).rstrip() if guard.pinned.allow else ""
         keeper = KeeperJob(owner, lasting_table, restoration, stale_table)
-    return Firewall(stored, keeper, owned_table or lasting_table, egress)
+    return Firewall(access, keeper, owned_table or lasting_table, egress)
 
 
 def restore_lasting_copy(interface: str, owned_table: str) -> bool:

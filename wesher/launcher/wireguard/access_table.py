@@ -25,7 +25,7 @@ don't come through a tunnel, so gateway/rules.py filters them instead.
 The table belongs to one netlink socket, so `nft flush ruleset` leaves it alone. It must also outlive the helper, as the
 tunnels do. For that, systemd keeps the socket in its file descriptor store, and from Linux 6.9 on, the kernel keeps the
 table even without its socket. With neither, the start is refused. SELinux may keep systemd from taking the
-socket, so only one that it is known to have counts.
+socket, so only one that it is known to have counts. If the table vanishes all the same, the guard closes the tunnels.
 
 tests/contract/access_table.nft has a sample of the result, as nft lists it.
 """
@@ -51,7 +51,7 @@ from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, Rout
 from wesher.common.policy.grants import Target
 from wesher.common.policy.policy import Policy
 from wesher.common.ranges import Ranges, merge_ranges
-from wesher.launcher.firewall.guard import list_own_addresses
+from wesher.launcher.firewall.guard import FILTERED_MARK, MARKING_PRIORITY, list_own_addresses
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import untracked_flows
 from wesher.launcher.wireguard.access_names import name_guest_set, name_set, name_table
@@ -113,21 +113,13 @@ _ANSWERS: Final = _Leg(
 
 def open_access_table(
     pinned: Pinned, cluster_port: int, stored: socket.socket | None, guests: Sequence[GuestAddress] = ()
-) -> socket.socket | None:
-    """Write the table, and return the socket that owns it. Without --allow, remove what an earlier run has left, and
-    return None. Raises LaunchError.
+) -> socket.socket:
+    """Write the table for the rules of --allow, and return the socket that owns it. Raises LaunchError.
 
     `stored` is the socket that the service manager keeps for the next helper, if it does. That one is then used.
     """
     table = name_table(pinned.interface)
-    # Our table's name ends in a space, which nft drops when an operator saves the ruleset. If they load that ruleset
-    # later, the kernel gets a second table, with our old rules and a name without the space.
-    outdated_copy = table.rstrip()
-    nft.delete_if_present(outdated_copy)
-
-    if not pinned.allow:
-        nft.delete_if_present(table, stored)
-        return None
+    _delete_saved_copy(table)
 
     flags = choose_table_flags(has_store=stored is not None)
     try:
@@ -138,6 +130,19 @@ def open_access_table(
     except OSError as error:
         raise _make_nftables_error(error) from None
     return owner
+
+
+def remove_access_table(interface: str, stored: socket.socket | None) -> None:
+    """Remove what an earlier run with --allow has left, if anything."""
+    table = name_table(interface)
+    _delete_saved_copy(table)
+    nft.delete_if_present(table, stored)
+
+
+def _delete_saved_copy(table: str) -> None:
+    """Our table's name ends in a space, which nft drops when an operator saves the ruleset. If they load that ruleset
+    later, the kernel gets a second table, with our old rules and a name without the space."""
+    nft.delete_if_present(table.rstrip())
 
 
 def empty_sets(owner: socket.socket, pinned: Pinned) -> None:
@@ -281,8 +286,10 @@ def _list_chains(
         nft.match_output(pinned.interface) + conditions + nft.set_label(_MAYBE_INBOUND)
         for conditions in untracked_flows.list_server_conditions()
     ]
+    announcement = nft.match_input(pinned.interface) + nft.change_mark(FILTERED_MARK, is_set=True)
     accept_if_copy = nft.jump(_IF_COPY_CHAIN)
     chains = [
+        Chain("announce_filter ", [announcement], Hook.PREROUTING, MARKING_PRIORITY),
         Chain("from_tunnels", [accept_if_copy, *incoming_rules], Hook.PREROUTING, _PRIORITY),
         Chain("to_tunnels", [accept_if_copy, *labelling_rules], Hook.POSTROUTING, _PRIORITY),
         # This has a twin of its own. A rollback to 1.0.0 deletes the chains that it doesn't know in any order, which
@@ -306,6 +313,7 @@ def _name_pair_set(pinned: Pinned) -> str:
 def _list_reply_rules(pinned: Pinned) -> Iterator[bytes]:
     """Yield the rules that accept a tunnel's replies and ICMP errors, from anybody."""
     yield nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept()  # other chains filter these packets
+    yield nft.change_mark(FILTERED_MARK, is_set=False)  # the guard has seen it
 
     # Label the flows that start in a tunnel, so that `match_reply` never matches them. Without the label, a hostile
     # peer and our own compromised agent could reach our SSH port together:
