@@ -49,8 +49,14 @@ class Bounds(NamedTuple):
     def check_overlay_address(self, address: Address) -> None:
         _require(address in self.overlay_net, "an address outside the overlay net")
 
-    def check_route(self, route: Route) -> None:
-        """Promise 2. `Routing` chooses the link, the table and the metric."""
+    def check_route(self, route: Route, *, replaces: bool) -> None:
+        """Promise 2. `Routing` chooses the link, the table and the metric.
+
+        A route that `replaces` another could destroy one of the operator's, whose usual metric in IPv4 is ours too. It
+        is only needed in IPv6, to change the MTU of a tunnel route.
+        """
+        if replaces:
+            _require(isinstance(route.to, IPv6Address) and not route.is_blocking, "to replace this route")
         if isinstance(route.to, Network):
             _require(route.to in self.accepted_subnets, "a route to a subnet that is not accepted")
         else:

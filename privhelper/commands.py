@@ -71,7 +71,7 @@ class Commands(NamedTuple):
 
     def set_route(self, action: RouteAction, routes: Sequence[Route]) -> None:
         for route in routes:
-            self.bounds.check_route(route)
+            self.bounds.check_route(route, replaces=action is RouteAction.REPLACE)
         for route in routes:
             self.routing.change_route(action, route)
 

