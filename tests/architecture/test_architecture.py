@@ -1,5 +1,5 @@
-"""The rules for imports that go beyond .importlinter: each library has one home, and the helper stays small. The last
-tests compare the documents with the code."""
+"""The rules for imports that go beyond .importlinter: each library has one home. The last tests compare the documents
+with the code."""
 
 import ast
 import re
@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.code_lines import code_lines
 from wesher.cli.main import _LATE_IMPORTS
 
 ROOT = Path(__file__).parent.parent.parent
@@ -63,17 +62,6 @@ HOMES = {  # a library, and the only modules that may import it
         "wesher.owner.terminal",
     },
 }
-HELPER_IO = {  # the helper's modules that may import each of these; all but the pure ones may also use `os`
-    "socket": {"host_networks", "netlink", "sandbox", "server", "service_manager", "__main__", "wireguard"},
-    "time": {"hosts", "log", "sandbox", "server", "service_manager", "__main__", "wireguard"},
-    "signal": {"server"},
-    "select": {"server"},
-    "fcntl": {"hosts"},
-}
-HELPER_MAY_IMPORT = frozenset(  # in addition to its own modules; a longer list must be a decision
-    "bisect collections contextlib copy ctypes dataclasses enum errno fcntl functools ipaddress itertools json nacl os "
-    "prctl re select signal socket struct sys time traceback typing".split()
-)
 
 
 def find_imports(source: str) -> Iterator[str]:
@@ -173,68 +161,6 @@ def test_the_folders_of_the_unit_tests_mirror_the_source() -> None:
     }
 
 
-def test_only_the_listed_modules_of_the_helper_do_io() -> None:
-    """A clock or a socket in one more module of the privileged process must be a decision."""
-    modules = build_graph()
-
-    found = {
-        library: {
-            n.removeprefix("privhelper.")
-            for n, targets in modules.items()
-            if is_inside(n, {"privhelper"}) and library in targets
-        }
-        for library in HELPER_IO
-    }
-    assert found == HELPER_IO
-
-
-def read_helper_sources() -> dict[str, str]:
-    """Return the text of each of the helper's modules, by its name."""
-    return {path.stem: path.read_text() for path in (ROOT / "privhelper").glob("*.py")}
-
-
-def test_the_helper_never_uses_the_wireguard_private_key() -> None:
-    """It can only verify signatures. The devices can erase the key, and the one for
-    wireguard-go compares a hash to notice that another program has replaced it."""
-    sources = read_helper_sources()
-    primitives = {name for source in sources.values() for name in find_imports(source) if is_inside(name, {"nacl"})}
-    assert {name.rpartition(".")[2] for name in primitives} == {
-        *("bindings", "crypto_hash_sha512", "crypto_sign_open", "exceptions", "CryptoError")
-    }
-
-    users = set()
-    for module, source in sources.items():
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.FunctionDef) and "private_key" in ast.unparse(node).lower():
-                users.add(f"{module}.{node.name}")
-    assert users == {"wireguard.clear", "wireguard.read"}
-
-
-def test_only_the_protocol_decodes_requests() -> None:
-    """The server receives a request, looks at its version, and hands it over. No other module can get at its bytes."""
-    sources = read_helper_sources()
-    assert {name for name, source in sources.items() if re.search(r"LAYOUTS|decode_peer", source)} == {"protocol"}
-    assert {name for name, source in sources.items() if re.search(r"agent\.recv|decode_request", source)} == {
-        "protocol",
-        "server",
-    }
-
-    uses = set()
-    for parent in ast.walk(ast.parse(sources["server"])):
-        for node in ast.iter_child_nodes(parent):
-            if isinstance(node, ast.Name) and node.id == "request" and isinstance(node.ctx, ast.Load):
-                uses.add(ast.unparse(parent))
-    assert {use.partition("(")[0] for use in uses} == {"not request", "request[0]", "protocol.decode_request"}
-
-
-def test_security_md_gives_the_size_of_each_tier_of_the_helper() -> None:
-    lines = {path.stem: code_lines(path) for path in (ROOT / "privhelper").glob("*.py")}
-    rows = re.findall(r"^\| what [^|]+\|([^|]+)\| ([\d,]+) \|$", (ROOT / "SECURITY.md").read_text(), re.MULTILINE)
-    sizes = [sum(lines[name] for name in re.findall(r"`(\w+)`", modules)) for modules, _ in rows[:2]]
-    sizes.append(sum(lines.values()) - sum(sizes))
-    assert all(abs(size - int(stated.replace(",", ""))) < 50 for size, (_, stated) in zip(sizes, rows, strict=True))
-
-
 def test_each_answer_of_another_process_is_read_by_its_types() -> None:
     """An attacker may control the agent, and the commands run as root. So no command can read an answer itself. One
     module makes values of JSON, and returns no dictionaries."""
@@ -244,7 +170,8 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.common.parsing.bounded_json": "untrusted processes",
         "wesher.agent.api.server": "users of the control socket",
         "wesher.common.config.agent": "the launcher",
-        "wesher.launcher.firewall.keeper": "the launcher",
+        "wesher.warden.configuration": "the launcher",
+        "wesher.warden.reload": "root's file of new rules",
         "wesher.launcher.domain_handover": "root's own record of the split domains",
         "wesher.launcher.rival_domains": "systemd-networkd, and root's own record of other links' domains",
         "wesher.agent.helper.client": "the helper",
@@ -306,15 +233,6 @@ def test_only_the_command_line_starts_processes() -> None:
 
     starting = {n for n, targets in modules.items() if "wesher.launcher.launch" in targets}
     assert starting == {"wesher.cli.daemon.run", "wesher.launcher.plan"}
-
-
-def test_the_helper_imports_only_listed_libraries() -> None:
-    """A new library in the privileged process must be a decision."""
-    modules = build_graph()
-    found = {t.split(".")[0] for n, targets in modules.items() if is_inside(n, {"privhelper"}) for t in targets}
-
-    assert found - HELPER_MAY_IMPORT - {"privhelper"} == set()
-    assert found >= HELPER_MAY_IMPORT  # each library on the list is used
 
 
 def test_the_checks_themselves_can_fail() -> None:

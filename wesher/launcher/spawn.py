@@ -13,7 +13,7 @@ from wesher.common.host.users import close_fds_from
 from wesher.common.output.messages import UserError
 
 HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2, signal.SIGHUP)
-"""The helper handles all of these (`wesher.warden.server.SIGNALS`). The agent leaves SIGUSR2 blocked."""
+"""The warden handles these (`wesher.warden.server.SIGNALS`). The agent leaves SIGUSR2 blocked, and the helper all."""
 
 
 class LaunchError(UserError):
@@ -82,11 +82,11 @@ def restore_default_sigint() -> None:
 def kill_when_pipe_closes(reader: int, writer: int, pid: int) -> None:
     """Have the kernel kill `pid` when either end of the pipe closes. Two other processes must keep them open.
 
-    The agent must die with the helper, or an attacker who controls it could outlive every stop, keeping the cluster key
+    The agent must die with the warden, or an attacker who controls it could outlive every stop, keeping the cluster key
     and the port. PR_SET_PDEATHSIG can't do that, because the kernel checks whether the dying process may send the
     signal.
 
-    Instead, the agent is made the owner of both ends, of which the helper has one and the log process the other. The
+    Instead, the agent is made the owner of both ends, of which the warden has one and the log process the other. The
     kernel signals the owner of one end when the other closes, with the permissions of the launcher, which was root. It
     remembers the process and not the number, so a reused pid is safe. The agent has neither end, so it can't prevent
     the signal. It can make the log process exit first, by closing its own output.

@@ -1,18 +1,20 @@
-"""The helper: the privileged process that changes tunnels, routes and the hosts file on the agent's behalf.
+"""The warden: the process that decides which of the agent's requests change tunnels, routes and the hosts file.
 
-The agent talks to the network, so the helper assumes that it may be hostile, and does only what must stay true when the
+It has no capability. It has the helper (privhelper) make each change, and waits for the reply. To the agent and to the
+administrator, the two are one service, and *the previous helper* or *the next helper* means such a pair.
+
+The agent talks to the network, so the warden assumes that it may be hostile, and does only what must stay true when the
 agent is hostile or absent:
 
     - only overlay addresses and accepted subnets are routed into tunnels, and never one that the host itself uses
     - a known node's packets go through a tunnel or nowhere, and its name doesn't fall through to the DNS
     - with an owner, only approved nodes get a tunnel, each with its own name, address and access rights
-    - the WireGuard private key and the operator's part of the hosts file are out of the agent's reach
 
 It doesn't promise that tunnels work, or that revocations arrive. Work that is merely useful, such as finding out what
 has changed, belongs to the agent. Work that is needed once belongs to `wesher/launcher`, which prepares this process
 and then becomes it by exec.
 
-The first tier says what a hostile agent can ask for. If you are reviewing the helper, read these in order:
+The first tier says what a hostile agent can ask for. If you are reviewing the warden, read these in order:
 
     protocol           the seven requests, and the only code that decodes them
     options            what the administrator pinned before the agent started
@@ -23,19 +25,18 @@ The first tier says what a hostile agent can ask for. If you are reviewing the h
 
 The second tier carries that out. It sees only values that have passed the rules, and the keys of peers to remove:
 
-    routes, subnet_rules, wireguard, access, hosts, record, netlink
+    routes, subnet_rules, hosts, record, helper_client
 
 The third doesn't interpret requests, except that `server` looks at their version and operation, and `host_networks`
 looks up the route to an endpoint:
 
-    __main__, configuration, sandbox     startup
-    server, schedule, lifetime           the main loop, when it checks the host, and when it exits
-    reload                               new access rules from root
-    repairs                              undoing other programs' changes
-    host_networks, rtnetlink             the host's own networks, which peers must stay out of
-    resolvers                            its DNS servers
-    service_manager, log                 reporting
+    __main__, configuration        startup
+    server, schedule, lifetime     the main loop, when it checks the host, and when it exits
+    reload                         new access rules from root
+    repairs                        undoing other programs' changes
+    host_networks, dumps           the host's own networks, which peers must stay out of
+    resolvers                      its DNS servers
+    service_manager, log           reporting
 
-All three tiers hold CAP_NET_ADMIN, so a bug in the other two can break a promise as well. Nothing here imports
-`wesher`.
+A bug in any tier can break these promises, but not the helper's. Nothing here imports another part of `wesher`.
 """

@@ -93,7 +93,7 @@ def _build_server(config: Configuration, helper: Helper) -> Server:
 
     reloader = None
     if "rules" in fds:
-        from wesher.warden.reload import Reloader  # noqa: PLC0415 - other helpers don't need it
+        from wesher.warden.reload import Reloader  # noqa: PLC0415 - other nodes don't need it
 
         reloader = Reloader(fds["rules"], fds["receipt"], config.log)
 

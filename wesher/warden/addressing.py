@@ -12,7 +12,7 @@ from privhelper.bounds import Address, Network
 MAX_NAME: Final = 64  # bytes in a node name: Linux's HOST_NAME_MAX
 
 MAX_ATTEMPT: Final = 15
-"""Sixteen attempts are enough for any net that isn't nearly full, and few enough for the helper to try them all."""
+"""Sixteen attempts are enough for any net that isn't nearly full, and few enough for the warden to try them all."""
 
 _FNV_OFFSET: Final = 0x6C62272E07BB014262B821756295C58D
 _FNV_PRIME: Final = 0x0000000001000000000000000000013B

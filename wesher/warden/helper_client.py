@@ -59,7 +59,7 @@ class Helper:
         return self._receive_reply().decode().splitlines()
 
     def call(self, action: IntEnum, records: Sequence[Fields] = ()) -> bytes:
-        """Send the command that has `action`, and return its result."""
+        """Send the command that has `action`, and return its result. Raises OSError or HelperGone."""
         try:
             self.socket.sendall(encode_command(action, records))
         except ConnectionError:

@@ -1,9 +1,9 @@
-"""When the helper exits, with what status, and whether it leaves the tunnels to the next one.
+"""When the warden exits, with what status, and whether it leaves the tunnels to the next helper.
 
 `Lifetime` is a pure state machine that holds all the rules. They depend on the layout: either the launcher has started
-the only agent, or the helper listens on a socket and serves one agent after another.
+the only agent, or the warden listens on a socket and serves one agent after another.
 
-    what happens                  the launcher's agent     a listening helper
+    what happens                  the launcher's agent     a listening warden
     the agent disconnects         exit 1                   exit 0 after `linger`, unless another agent connects
     the same, after BYE           exit 0                   exit 0, no sooner than 2 s after the start
     STOP or RESTART               exit 0 if the agent sends BYE and disconnects within 10 s, otherwise exit 1
@@ -13,6 +13,7 @@ the only agent, or the helper listens on a socket and serves one agent after ano
     wireguard-go exits            exit 1, except after BYE, which has deleted its link
     a violation                   exit 1, because the agent is broken or hostile (__main__.py)
     the link or key is gone       exit 1 (__main__.py)
+    the privileged process dies   exit 1, leaving everything as it is (__main__.py)
 
 **No exit unblocks an address** (routes.py), because other programs go on sending. Only a signal can remove the names
 from the hosts file (`Mesh.close_hosts_file`). A signal comes from an administrator, never from an agent.
@@ -30,17 +31,17 @@ AGENT_TIMEOUT_S: Final = 10.0
 """How long an agent has to send BYE and disconnect after a signal, or to disconnect after a BYE of its own."""
 
 SHORTEST_LIFE_S: Final = 2.0
-"""A listening helper runs at least this long, so that an agent can't keep restarting it."""
+"""A listening warden runs at least this long, so that an agent can't keep restarting it."""
 
 NEVER: Final = float("inf")
 
 
 class TunnelsLost(Exception):
-    """The tunnels can't be kept up, so the helper must exit. The message gives the reason in one line."""
+    """The tunnels can't be kept up, so the warden must exit. The message gives the reason in one line."""
 
 
 class Cause(Enum):
-    """The events that bear on the helper's lifetime."""
+    """The events that bear on the warden's lifetime."""
 
     CONNECT = auto()  # an agent connects
     BYE = auto()  # the agent sends BYE
@@ -53,7 +54,7 @@ class Cause(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Lifetime:
-    """The helper's state at one moment. Times are in seconds, on any one clock."""
+    """The warden's state at one moment. Times are in seconds, on any one clock."""
 
     started: float
     linger: float | None  # how long the tunnels stay up without an agent; None if the launcher started the agent
@@ -88,7 +89,7 @@ class Lifetime:
 
     @property
     def _is_in_service(self) -> bool:
-        """Whether nobody has asked the helper to exit yet, with BYE, STOP or RESTART."""
+        """Whether nobody has asked the warden to exit yet, with BYE, STOP or RESTART."""
         return not self.has_received_bye and not self.is_stopping
 
     @property
@@ -109,7 +110,7 @@ class Lifetime:
         return replace(self, has_received_bye=True, end_at=end_at, status=0, reason="")
 
     def _after_disconnect(self, now: float) -> Self:
-        """Return the state after the agent has disconnected. Only a listening helper that isn't stopping, and hasn't
+        """Return the state after the agent has disconnected. Only a listening warden that isn't stopping, and hasn't
         received BYE, waits for another agent."""
         if self.linger is None or self.is_stopping:
             status = 0 if self._is_done_with_tunnels else 1
@@ -120,7 +121,7 @@ class Lifetime:
         return replace(self, has_agent=False, end_at=now + self.linger, reason=reason)
 
     def _after_restart(self, now: float) -> Self:
-        """Return the state after RESTART. If possible, the helper exits at once and leaves the tunnels to its
+        """Return the state after RESTART. If possible, the warden exits at once and leaves the tunnels to its
         successor. Otherwise it exits as after STOP."""
         if self.has_successor and self._is_in_service:
             return replace(self, end_at=now, hands_over=True, is_stopping=True, reason="")
@@ -133,7 +134,7 @@ class Lifetime:
         return replace(self, end_at=now, status=1, reason="wireguard-go has exited; stopping the helper")
 
     def _schedule_exit(self, now: float) -> Self:
-        """Return a state in which the helper is stopping. It exits at once, unless an agent needs time to leave."""
+        """Return a state in which the warden is stopping. It exits at once, unless an agent needs time to leave."""
         if not self.has_agent:
             return replace(self, is_stopping=True, end_at=now, reason="")
         if not self._is_in_service:  # an earlier BYE, STOP or RESTART has set the deadline already

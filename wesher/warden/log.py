@@ -1,6 +1,7 @@
-"""The helper's log, on standard error and in the formats of output/log.py. No line contains text from the agent.
+"""The warden's log, on standard error and in the formats of output/log.py. No line contains text from the agent.
 
-A line that doesn't fit into a full pipe is dropped, so that a slow reader can't stall the helper.
+A line that doesn't fit into a full pipe is dropped, so that a slow reader can't stall the warden. Each line is
+labelled `helper`, which is the name of the service.
 """
 
 import json

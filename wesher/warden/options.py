@@ -19,7 +19,7 @@ class AcceptedSubnet(NamedTuple):
 class AccessRule(NamedTuple):
     """A rule of --allow: nodes whose names match one of `names` (`rules.matches_name`) may connect to `ports`.
 
-    The helper only deals with the names. Without `ports` (wesher/common/config/ports.py), the nodes may send
+    The warden only deals with the names. Without `ports` (wesher/common/config/ports.py), the nodes may send
     everything. A `destination` limits the rule to packets for that part of a subnet.
     """
 

@@ -1,4 +1,4 @@
-"""The helper protocol. Each request is one SOCK_SEQPACKET message with a record of a fixed size, and gets one reply.
+"""The agent's requests. Each is one SOCK_SEQPACKET message with a record of a fixed size, and gets one reply.
 
     request   version u8 | operation u8 | the record in LAYOUTS                   big-endian
     reply     version u8 | operation u8 | errno u16 | the result, if errno is 0
@@ -6,10 +6,10 @@
 SET_PEER may repeat its record, which is the same as sending each by itself, but takes a fraction of the CPU time.
 
 An errno means that the kernel, WireGuard or a file refused a change, and the request may have been carried out in part.
-Between replies, the helper may send an `Event`.
+Between replies, the warden may send an `Event`.
 
 A request can't name a file, an interface or a prefix, and the longest text in it is a name of 64 bytes. Only a broken
-or hostile agent sends anything but these layouts, so the helper treats that as a `Violation`.
+or hostile agent sends anything but these layouts, so the warden treats that as a `Violation`.
 """
 
 import re
@@ -68,7 +68,7 @@ NAME: Final = struct.Struct("!32s 65p B")  # public key, node name, HostsVerdict
 
 
 class Event(IntEnum):
-    """The messages that the helper sends unasked. Each looks like a reply, with the event in place of the operation."""
+    """The messages that the warden sends unasked. Each looks like a reply, with the event in place of the operation."""
 
     TERMINATE = 129  # the helper has been told to stop
     RELOAD = 130  # it has received SIGHUP
@@ -77,7 +77,7 @@ class Event(IntEnum):
 
 
 class Violation(Exception):
-    """The agent has sent what no honest agent would. The helper removes all tunnels, logs the message, and exits."""
+    """The agent has sent what no honest agent would. The warden removes all tunnels, logs the message, and exits."""
 
 
 LEARNED: Final = IPv6Address(0)

@@ -1,4 +1,4 @@
-"""New access rules and aliases for a running helper, which only root can give it.
+"""New access rules and aliases for a running node, which only root can give it.
 
 Root writes them to a file that we have inherited read-only, empties the *receipt*, and sends SIGHUP. The agent has no
 part in this: it can write neither file, and a signal is handled before any request.

@@ -1,7 +1,7 @@
-"""The helper's main loop: it serves agents one at a time, and handles signals and changes to the host.
+"""The warden's main loop: it serves agents one at a time, and handles signals and changes to the host.
 
 A second agent has to wait until the first has disconnected. schedule.py decides when the host is checked, and
-lifetime.py when the helper exits.
+lifetime.py when the warden exits.
 """
 
 import errno
@@ -28,7 +28,7 @@ from wesher.warden.repairs import Repairs
 from wesher.warden.schedule import CHECK_INTERVAL_S, Schedule
 from wesher.warden.service_manager import ServiceManager
 
-if TYPE_CHECKING:  # a helper that can't be given access rules doesn't load it
+if TYPE_CHECKING:  # a node that can't be given access rules doesn't load it
     from wesher.warden.reload import Reloader
 
 SIGNALS: Final = {
