@@ -72,8 +72,8 @@ def test_the_helper_has_these_system_calls() -> None:
 
 def test_the_warden_has_these_libraries_and_does_io_in_these_modules() -> None:
     libraries = (
-        "collections contextlib dataclasses enum errno functools ipaddress itertools json nacl os re select signal socket "
-        "struct time traceback typing"
+        "collections contextlib dataclasses enum errno functools ipaddress itertools json nacl os re select signal "
+        "socket struct time traceback typing"
     )
     assert sorted(list_libraries(WARDEN)) == libraries.split()
 
