@@ -5,6 +5,7 @@ hub1 serves a guest with an exit, db1 is the gateway of an office, and web1 has 
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -187,3 +188,38 @@ def test_a_failed_upgrade_goes_back_to_the_earlier_release_with_every_path(team:
 
     assert_works(team, upgraded=())
     team.run("wesher-owner connections --since 10m --to web1 --from bob-phone | grep admitted")
+
+
+def list_helpers_processes(server: Machine) -> dict[str, str]:
+    """Return the pids in the helper's service, by the Python module that each runs."""
+    listing = server.run_ok("ps", "-ww", "-u", "wesher-priv", "-o", "pid=,args=")
+    return {module: pid for pid, module in re.findall(r"(?m)^ *(\d+) .* -m (\S+)", listing)}
+
+
+def test_a_rollback_an_upgrade_and_a_kill_of_either_process_lose_no_packet(team: Team) -> None:
+    """web1 has access rules and an accepted subnet. The rollback leaves no rule of this release behind."""
+    web1 = team.site.servers["web1"]
+    team.run(f"sh {RUN.locate()}")
+    list_rules = "ip rule; nft --stateless --terse list ruleset | sed -E 's/(wesher-guard.*[.])[0-9]+/\\1/' | sort"
+    rules = web1.run_ok("sh", "-ec", list_rules)
+
+    with team.site.losing_no_packet(*NODES):
+        crash = f"! readlink {ROOT}/current | grep -qF {NOW} || {IN_4_S} kill -KILL $MAINPID"
+        web1.write(DROP_IN, f"[Service]\nExecStartPost=+sh -c '{crash}'\n")
+        assert f"{EARLIER}-1 was restored\n" in team.attempt(f"wesher-owner upgrade web1 {RUN.locate()}").out
+        assert web1.run_ok("sh", "-ec", list_rules) == rules
+        assert "wesher.warden" not in list_helpers_processes(web1)
+
+        web1.run_ok("sh", "-ec", f"rm {DROP_IN}; systemctl daemon-reload")
+        team.run(f"wesher-owner upgrade web1 {RUN.locate()}")
+
+        for victim in ("privhelper", "wesher.warden"):
+            before = list_helpers_processes(web1)
+            assert before.keys() == {"privhelper", "wesher.warden"}
+            web1.run_ok("kill", "-KILL", before[victim])
+
+            def are_both_new(before: dict[str, str] = before) -> bool:
+                return len(list_helpers_processes(web1).items() - before.items()) == 2
+
+            until(are_both_new, 20, "both processes have been replaced")
+            assert_works(team, upgraded=("web1",))
