@@ -24,7 +24,7 @@ from wesher.common.config.changes import check_settings
 from wesher.common.config.guests import leave_out_guests
 from wesher.common.config.start_options import build_pinned
 from wesher.common.host.netfilter import NETLINK_NETFILTER
-from wesher.launcher.wireguard.access_table import open_access_table
+from wesher.launcher.wireguard.access_table import open_access_table, remove_access_table
 from wesher.warden.protocol import Peer
 from wesher.warden.rules import list_access_patterns
 
@@ -72,8 +72,10 @@ class KernelTable:
         options = check_settings(settings)
         pinned = replace(build_pinned("gw", options), address=self._address)
         with inside(self._node.inside):
-            if open_access_table(pinned, 7946, self._owner, options.guests) is None:  # there are no rules
+            if not pinned.allow:
+                remove_access_table(pinned.interface, self._owner)
                 return
+            open_access_table(pinned, 7946, self._owner, options.guests)
 
         pinned = replace(pinned, allow=leave_out_guests(pinned.allow, options.guests))
         sets = make_access_sets(Netlink(self._owner), pinned)

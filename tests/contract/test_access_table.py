@@ -25,12 +25,12 @@ from wesher.admin.settings.clients import Client, is_outsider, list_tracked_clie
 from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, leave_out_guests
 from wesher.common.config.options import MAX_ACCESS_RULES, parse_access_rules
 from wesher.common.config.ports import MAX_PORT_RANGES
-from wesher.common.host.nftables import NETLINK_NETFILTER, flush_set
+from wesher.common.host.nftables import NETLINK_NETFILTER, TableFlag, flush_set
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import load_firewall
+from wesher.launcher.wireguard import access_table
 from wesher.launcher.wireguard.access_names import name_table
-from wesher.launcher.wireguard.access_table import open_access_table
 from wesher.warden.addressing import MAX_ATTEMPT, derive
 from wesher.warden.helper_client import AccessSets
 from wesher.warden.options import AcceptedSubnet, Pinned
@@ -72,8 +72,7 @@ class Bench:
         with inside(self.host.inside):
             self.owner = self.owner or self.stack.enter_context(connect(NETLINK_NETFILTER))
             guard = Guard(pinned, self.routes, forward_from, self.guests)
-            load_firewall(guard, None, stored=self.owner)
-            netfilter = open_access_table(pinned, GOSSIP_PORT, self.owner, self.guests)
+            netfilter = load_firewall(guard, None, stored=self.owner, cluster_port=GOSSIP_PORT).access
         for_nodes = replace(pinned, allow=leave_out_guests(pinned.allow, self.guests))
         return netfilter and make_access_sets(Netlink(netfilter), for_nodes, self.rules_fd)
 
@@ -526,3 +525,26 @@ def test_the_largest_rules_and_the_largest_mesh_fit(bench: Bench) -> None:
     for number in reversed(range(4000)):
         sets.grant(first + number, patterns if number == 0 else patterns[:4])
     assert [bench.arrives("web1", port) for port in (709, 710, 30255, 30256)] == [True, False, True, False]
+
+
+@pytest.mark.guards("T-99")
+def test_the_tunnels_close_if_the_table_vanishes_with_its_socket(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As before Linux 6.9, when a hostile warden has made both systemd and the helper close theirs."""
+    monkeypatch.setattr(access_table, "choose_table_flags", lambda **_: TableFlag.OWNER)
+    bench.start_with(RULES, "web1")
+    assert [bench.arrives("web1", 5432), bench.arrives("web1", 22)] == [True, False]
+
+    assert bench.owner is not None
+    bench.owner.close()
+    bench.owner = None
+    until(lambda: not bench.list_access_table(), 5, "the table is gone")
+    assert [bench.arrives("web1", 5432), bench.arrives("web1", 22)] == [False, False]
+
+    bench.start_with(RULES, "web1")
+    assert [bench.arrives("web1", 5432), bench.arrives("web1", 22)] == [True, False]
+
+
+def test_other_tables_do_not_see_the_mark_for_the_guard(bench: Bench) -> None:
+    bench.start_with(RULES, "web1")
+    bench.nft("nft 'table inet other { chain a { type filter hook prerouting priority mangle; mark != 0 drop; }; }'")
+    assert bench.arrives("web1", 5432)
