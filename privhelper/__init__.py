@@ -3,32 +3,40 @@
 It decides nothing. It carries out the commands of the *warden* (wesher/warden), one at a time, and assumes that the
 warden may be hostile. Whatever the warden sends:
 
-    1. Only the mesh's own link changes, and it only gets this node's addresses.
-    2. Only the routing of single overlay addresses and of the accepted subnets changes. An overlay address is blocked,
-       led into the tunnel, or left alone.
-    3. A peer's allowed IPs are one overlay address and accepted subnets. Its endpoint is of a kind that the mesh uses.
-    4. In nftables, only the members of the nodes' sets change, unless root has written new rules. The table of the
-       access rules only goes after the peers and the key.
-    5. In the hosts file, only wesher's lines change. They have valid names in our domains that the operator doesn't
-       use, and an address in the overlay net, in an accepted or advertised subnet, or 127.0.0.1.
-    6. The WireGuard private key never leaves the helper.
+    1. Links. Only the mesh's own link changes, and it only gets this node's addresses.
+    2. Routes. Only the routing of single overlay addresses and of the accepted subnets changes, and any route through
+       the link goes with it. An overlay address is blocked, routed into the tunnel, or left to the host's own routes.
+    3. Peers. A peer's allowed IPs are single overlay addresses and accepted subnets. Any endpoint that we give it is of
+       a kind that the mesh uses.
+    4. The firewall. Only the members of the access rules' sets of nodes change, unless root has written new rules. The
+       table of those rules only goes after the peers and the private key.
+    5. Names. In the hosts file, only wesher's lines change. They have valid names in the mesh's domains that the other
+       lines don't use, and an address in the overlay net, in an accepted or advertised subnet, or 127.0.0.1.
+    6. The key. No reply or error contains the WireGuard private key.
 
-Read the first three modules in this order. Every promise is kept there, or by a fixed value in the message that one of
-the next five builds:
+Read the modules in this order. The numbers say which promises rest on each:
 
-    commands                           set peer, set addr, write hosts, and five more
-    bounds                             what root has fixed, and the checks against it
-    protocol                           the records, and the only code that decodes them
+    commands                           set peer, set addr, write hosts, and five more          1 to 6
+    protocol                           their records, and the only code that decodes them
+    bounds                             what root has fixed, and the checks against it          1, 2, 3, 5
 
-    wireguard_kernel, wireguard_go     the peers; a node loads one of the two
-    routing                            the link, its address, routes and routing rules
-    access                             the sets of the access rules, and root's new rules
-    hosts                              editing the hosts file while resolvers read it
+    wireguard_kernel, wireguard_go     the peers; a node loads one of the two                  3, 4, 6
+    routing                            the link, its address, routes and routing rules         1, 2
+    access                             the sets of the access rules, and root's new rules      4
+    hosts                              editing the hosts file while resolvers read it          5
 
     __main__, sandbox                  the start, and the loop that receives commands
-    keeper                             reloading the firewall after a flush, in which the warden has no say
-    netlink, rtnetlink                 the kernel's message formats
+    keeper                             loading the guard again after a flush
+    netlink, rtnetlink                 the kernel's formats. The rest of wesher uses them too, and a little more of them
 
-The helper remembers no peer, route or name: those are in the kernel and in the file. It opens nothing either, because
-the launcher (wesher/launcher/helper_process.py) has done that for it. Nothing here imports `wesher`.
+No command depends on a peer, route or name that the helper remembers: those are in the kernel and in the file. Nothing
+here imports `wesher`. The code uses these words:
+
+    launcher             wesher/launcher, which opens all our sockets and files, and fixes the bounds from the settings
+    operator             the host's administrator, as the author of the other routes and hosts lines
+    instance             one mesh on this host. There may be several, each with a link and a helper of its own
+    overlay address      a node's address in the mesh. They all lie in the *overlay net*
+    accepted subnet      one that this host reaches through a tunnel. For an *advertised* one, it is the gateway
+    further name         a second name for an address in the hosts file, such as an alias
+    guard                the nftables table that keeps the mesh's traffic inside the tunnels. No command touches it
 """

@@ -37,7 +37,7 @@ Configuration = dict[str, Any]
     netfilter                   with access rules, the socket that owns their table
     rules                       root's file of new access rules, if this node can take them while it runs
     keeper, keeper's changes    netfilter sockets for requests and for notifications, if there is a `keeper`
-    firewall                    the socket that owns a copy of the firewall, which only has to stay open
+    firewall                    the socket that owns a copy of the guard, which only has to stay open
 """
 
 

@@ -4,6 +4,9 @@ The table and its rules come from the launcher (wesher/launcher/wireguard/access
 socket that owns the table, so no other program can change or flush it. Each rule admits the overlay addresses in one
 set. The warden says which addresses those are, but it never sends a rule. Later rules are transactions that root has
 compiled and written to a file, which neither we nor the warden can write.
+
+The table stays when we exit, because the kernel keeps it, or systemd its socket. If it is missing all the same, the
+guard drops whatever comes from a tunnel.
 """
 
 import json

@@ -29,12 +29,19 @@ OVERLAY_PRIORITIES: Final = range(10, 101)
 LAST_STEP: Final = 7
 """Our routing rules have eight consecutive priorities, called *steps*, and the overlay net's rule has the last."""
 
+MAX_RULES: Final = 2048
+"""Every route lookup of the host passes our rules. An accepted subnet takes about 25, and one for each local network
+inside it."""
+
 
 class Bounds(NamedTuple):
-    """The `check_` methods raise OSError (EPERM) for what is out of bounds."""
+    """The `check_` methods raise OSError (EPERM) for what is out of bounds.
+
+    The launcher refuses a subnet that contains the overlay net, such as a default route, or has another IP version.
+    """
 
     overlay_net: Network
-    own_addresses: frozenset[Address]  # the sixteen of this node's name, and the one that the link had at the start
+    own_addresses: frozenset[Address]  # the 16 that its name can yield, and the one that the link had at the start
     accepted_subnets: tuple[Network, ...]  # which this host reaches through the tunnels
     advertised_subnets: tuple[Network, ...]  # for which it is a gateway
     wireguard_port: int
@@ -91,8 +98,8 @@ class Bounds(NamedTuple):
         is_direct = is_foreign_unicast(peer.endpoint) and peer.port == self.wireguard_port
         is_relay = is_foreign_unicast(peer.endpoint) and peer.endpoint in self.overlay_net
         is_behind_nat = is_nat_endpoint(self.overlay_net, peer.endpoint, peer.port)
-        is_carried = is_carrier_endpoint(peer.endpoint, peer.port)
-        _require(is_direct or is_relay or is_behind_nat or is_carried, "an endpoint of this kind")
+        is_agents_socket = is_carrier_endpoint(peer.endpoint, peer.port)
+        _require(is_direct or is_relay or is_behind_nat or is_agents_socket, "an endpoint of this kind")
 
     def allows_line(self, line: HostsLine) -> bool:
         """Promise 5, except for the operator's names, which only the file can tell."""
@@ -144,7 +151,7 @@ _6TO4: Final = IPv6Network("2002::/16")  # embeds any IPv4 address; only recent 
 
 
 def is_foreign_unicast(address: Address) -> bool:
-    """Return whether `address` could be another host's unicast address."""
+    """Return whether `address` could be another host's unicast address, on a network that we know nothing about."""
     return not any(address in network for network in _NOT_HOSTS_BY_VERSION[address.version])
 
 
@@ -164,7 +171,7 @@ def is_carrier_endpoint(address: Address, port: int) -> bool:
     """Return whether the endpoint may be a socket of the agent, which carries the packets on over TCP.
 
     An attacker could aim this at another local service on an unprivileged port, but that only gets WireGuard's own
-    packets. SECURITY.md lists this gap.
+    packets.
     """
     return port >= MIN_NAT_PORT and address == LOOPBACK
 

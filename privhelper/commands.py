@@ -1,4 +1,4 @@
-"""The eight commands. Each checks all its records against the bounds, and only then changes something."""
+"""The eight commands. Each checks its records (protocol.py) against bounds.py before it changes anything."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from privhelper.bounds import Address, Bounds, make_refusal
+from privhelper.bounds import MAX_RULES, Address, Bounds, make_refusal
 from privhelper.hosts import HostsFile, parse_names
 from privhelper.protocol import (
-    READING,
+    READING_HEADER,
     Access,
     AccessAction,
     AddressAction,
@@ -76,6 +76,9 @@ class Commands(NamedTuple):
             self.routing.change_route(action, route)
 
     def set_rules(self, action: RulesAction, rules: Sequence[Rule]) -> bytes:
+        """These are routing rules, as in `ip rule`."""
+        if len(rules) > MAX_RULES:
+            raise make_refusal("so many routing rules")
         for rule in rules:
             if action is RulesAction.FOR_OVERLAY_NET:
                 self.bounds.check_overlay_rule(rule)
@@ -85,7 +88,7 @@ class Commands(NamedTuple):
         return bytes([was_missing])
 
     def set_access(self, action: AccessAction, records: Sequence[Access]) -> None:
-        """Promise 4."""
+        """Promise 4. The table outlives this process, so only DELETE_TABLE ends the filtering."""
         if self.access is None:
             raise make_refusal("access rights on a node without access rules")
 
@@ -121,7 +124,7 @@ class Commands(NamedTuple):
         if action is ReadAction.HOSTS_FILE:
             return self._get_hosts().read()
         reading = self.device.read()
-        return READING.pack(reading.has_key, reading.port) + reading.peers
+        return READING_HEADER.pack(reading.has_key, reading.port) + reading.peers
 
     def run(self, command: Command, action: IntEnum, records: Sequence[object]) -> bytes:
         """Carry out a decoded command, and return its result."""

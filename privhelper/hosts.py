@@ -8,7 +8,17 @@ Each *further name* of an address has such a line too, so that it can change wit
 last, because a reverse lookup takes the first one for the address.
 
 The file is edited in place, because a rename fails on a bind mount, and would need write access to the directory, which
-would let the helper's user replace any file there. All other lines are the operator's, and we never touch them.
+would let the helper's user replace any file there. All other lines are the operator's.
+
+Promise 5 needs little of this module: every write goes to the end of the file, or to a line that `_enabled_line` or
+`_disabled_line` has matched, and both require our banner. Only a program that writes at the same moment, without taking
+the lock, can lose its change. All the rest is about *where* a line goes, for the sake of those who read the file:
+
+    127.0.0.1 localhost                the operator's
+    # names, and room for more BANNER  the MARK
+    10.0.0.1  db1   BANNER             enabled
+    #************** BANNER             disabled, and erased. This and the next line are a gap
+    ############### BANNER             room, up to the next seam
 
 The helper may be killed at any time, so every single write has to leave a file that is correct:
 
@@ -201,7 +211,7 @@ class HostsFile:
                 self._give_back_room()
             self._erase_disabled_names()
             self._add_lines([*sorted(missing_lines & first_lines), *sorted(missing_lines - first_lines)])
-            # An editor or a crash may have left the last line open. What the operator appends must not join one of ours.
+            # An editor or a crash may have left the last line open. What the operator appends must not join ours.
             if wanted_lines or self.read().rstrip().endswith(self._banner):
                 self._append(b"")
         finally:
@@ -357,10 +367,13 @@ class HostsFile:
         self._append(room)
 
     def _append(self, lines: bytes) -> None:
-        """End the last line if it is open, and append all of `lines`, or nothing if the disk is full."""
+        """End the last line if it is open, and append all of `lines`, or nothing if the disk or the file is full."""
         content = self.read()
         is_last_line_open = bool(content) and not content.endswith(b"\n")
         line_break = b"\n" if is_last_line_open else b""
+        if len(content) + len(line_break) + len(lines) > MAX_FILE:  # or we could never remove a name again
+            raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
+
         try:
             self._pwrite(line_break, len(content))
             self._write_lines(lines, len(content) + len(line_break))

@@ -1,6 +1,7 @@
-"""Keeping the node's firewall loaded where systemd can't (wesher/launcher/firewall/tables.py).
+"""Keeping the guard loaded where systemd can't (wesher/launcher/firewall/tables.py).
 
-The launcher has compiled the table, and the warden has no say in any of this. The helper does it between commands.
+The launcher has compiled the table, so the warden has no say in what is loaded. But the helper does this between two
+commands, so a hostile warden can hold it up, just as it can end the helper.
 """
 
 import math

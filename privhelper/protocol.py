@@ -197,7 +197,7 @@ class LinkAction(IntEnum):
 
 
 class ReadAction(IntEnum):
-    PEERS = auto()  # the result is READING, and then the peers
+    PEERS = auto()  # the result is READING_HEADER, and then the peers
     HOSTS_FILE = auto()
 
 
@@ -209,7 +209,7 @@ class Reading(NamedTuple):
     peers: bytes  # in the device's own format
 
 
-READING: Final = struct.Struct("!? H")
+READING_HEADER: Final = struct.Struct("!? H")  # the first two fields
 
 
 def _decode_network(packed: bytes) -> Network:

@@ -6,13 +6,19 @@ warden says which to add or delete (wesher/warden/routes.py), and their other at
 
     metric      The kernel takes the route with the lowest metric, and the first among equals. In IPv4, both routes
                 have 0. In IPv6, the tunnel route has 1 and the blocking route 2. Other programs use higher metrics,
-                except for ConnMan's routes to single nameservers, which have 0 and 1
+                except for ConnMan's routes to single nameservers, which have 0 and 1. A subnet's have 4241 and 4242
     protocol    "kernel" for a blocking route, because systemd-networkd deletes any other that it didn't create
     scope       "global" for a blocking route, so that the kernel still accepts the address as a gateway
     ssthresh    marks which instance of wesher made a blocking route. No packet takes it, so that has no other effect
 
 Our routing rules carry the same number, as their `suppress_ifgroup`. No link is in that group, and we only ever delete
-rules that have this mark.
+rules that have this mark. They have up to eight consecutive priorities, or *steps* (wesher/warden/subnet_rules.py):
+
+    93:   to SUBNET lookup local                             step 0
+    94:   to SUBNET fwmark ANSWER goto 100                   step 1, which has the exceptions
+    99:   to SUBNET lookup SUBNET_TABLE                      step 6
+    100:  to SUBNET nop                                      LAST_STEP, where an exception continues
+    100:  to OVERLAY_NET lookup main suppress_prefixlength 31
 """
 
 import errno

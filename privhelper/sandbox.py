@@ -7,15 +7,12 @@
 The libraries that build a ruleset and a filter are loaded only by the launcher. Here, both are file descriptors.
 """
 
-import copy  # noqa: F401 - since Python 3.15, dataclasses imports it on first use, which the sandbox would forbid
 import ctypes
 import os
-import socket
 import struct
 import time
 import traceback
 from collections.abc import Collection
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 import prctl
@@ -34,9 +31,6 @@ _SECCOMP_SET_MODE_FILTER: Final = 1
 _SECCOMP_FILTER_FLAG_TSYNC: Final = 1
 _SOCK_FPROG: Final = struct.Struct("@HP")  # the number of instructions, and a pointer to them
 _INSTRUCTION_BYTES: Final = 8
-
-SO_PASSRIGHTS: Final = 83
-"""Whether a socket accepts file descriptors from its peer. It is new in Linux 6.16, and Python has no name for it."""
 
 
 class NoSandbox(Exception):
@@ -124,10 +118,3 @@ def check_libc_result(result: int) -> None:
     """Check the `result` of a function of LIBC, and raise OSError with the current errno unless it is 0."""
     if result != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-
-
-def refuse_passed_fds(sock: socket.socket) -> None:
-    """Have the kernel, if it can, refuse file descriptors sent to `sock`. Otherwise recv(2) has to close them, which
-    can block for a long time. Connections inherit the option from their listener, so set it before listening."""
-    with suppress(OSError):
-        sock.setsockopt(socket.SOL_SOCKET, SO_PASSRIGHTS, 0)

@@ -36,9 +36,14 @@ class UserspaceDevice:
         self._port = port
         self._keepalive = keepalive
         self._key_hash: int | None = None  # of the private key at the first `read`, to detect a later change
+        self._is_cleared = False
 
     def change_peers(self, peers: Sequence[PeerChange]) -> None:
         """Send all changes in one request. If that fails, nobody knows which of them were made."""
+        # Unlike the kernel, wireguard-go takes the zeros of `clear` for a key, and everybody knows that one.
+        if self._is_cleared and any(peer.address is not None for peer in peers):
+            raise OSError(errno.ENOKEY, os.strerror(errno.ENOKEY))
+
         lines = []
         for peer in peers:
             lines.append(f"public_key={peer.public_key.hex()}")
@@ -58,6 +63,8 @@ class UserspaceDevice:
             self.exchange("set=1", *lines)
 
     def clear(self) -> None:
+        """Remove all peers and the private key, for good."""
+        self._is_cleared = True
         # The peers go first, because wireguard-go deadlocks if its key changes during one of their handshakes.
         self.exchange("set=1", "replace_peers=true", f"private_key={bytes(32).hex()}")
 

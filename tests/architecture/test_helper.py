@@ -43,7 +43,7 @@ def test_the_helper_has_these_modules_and_libraries() -> None:
         "wireguard_kernel"
     )
     libraries = (
-        "__future__ bisect collections contextlib copy ctypes enum errno fcntl functools ipaddress itertools json math "
+        "__future__ bisect collections contextlib ctypes enum errno fcntl functools ipaddress itertools json math "
         "os prctl re select socket struct sys time traceback typing zlib"
     )
     assert sorted(read_sources(HELPER)) == modules.split()
@@ -80,7 +80,7 @@ def test_the_warden_has_these_libraries_and_does_io_in_these_modules() -> None:
     graph = {name.removeprefix(f"{WARDEN}."): targets for name, targets in build_graph().items() if WARDEN in name}
     users = {library: {name for name in graph if library in graph[name]} for library in ("socket", "time", "signal")}
     assert users == {
-        "socket": {"__main__", "helper_client", "host_networks", "server", "service_manager"},
+        "socket": {"__main__", "helper_client", "host_networks", "passed_fds", "server", "service_manager"},
         "time": {"__main__", "log", "server", "service_manager"},
         "signal": {"server"},
     }

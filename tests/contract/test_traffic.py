@@ -32,7 +32,7 @@ def far(machine: NamespaceMachine) -> Iterator[NamespaceMachine]:
 
 def restart(device: UserspaceDevice, private_key: bytes) -> None:
     """Remove the peers, and set the key and the port, as the launcher does."""
-    device.clear()
+    device.exchange("set=1", "replace_peers=true", f"private_key={bytes(32).hex()}")
     device.exchange("set=1", f"private_key={private_key.hex()}")
     device.listen()
 
@@ -65,10 +65,10 @@ def test_wireguard_go_can_be_reset_in_the_middle_of_a_handshake(machine: Namespa
         machine.start_wireguard(interface)
     machine.ip("link set lo up", "link set near up", "link set far up")
     with link.connect_uapi("near") as near_uapi, link.connect_uapi("far") as far_uapi:
-        near = UserspaceDevice(near_uapi, PORT, KEEPALIVE)
         far = UserspaceDevice(far_uapi, far_port, KEEPALIVE)
         others = [PeerChange(os.urandom(32), overlay + number) for number in range(1, 9)]
         for attempt in range(300):
+            near = UserspaceDevice(near_uapi, PORT, KEEPALIVE)  # one that was cleared takes no more peers
             key = os.urandom(32)
             restart(far, far_key)
             far.change_peers([PeerChange(public_key_of(key), overlay)])

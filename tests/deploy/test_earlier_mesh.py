@@ -200,7 +200,8 @@ def test_a_rollback_an_upgrade_and_a_kill_of_either_process_lose_no_packet(team:
     """web1 has access rules and an accepted subnet. The rollback leaves no rule of this release behind."""
     web1 = team.site.servers["web1"]
     team.run(f"sh {RUN.locate()}")
-    list_rules = "ip rule; nft --stateless --terse list ruleset | sed -E 's/(wesher-guard.*[.])[0-9]+/\\1/' | sort"
+    unique_names = "s/(wesher-guard.*[.])[0-9]+/\\1/; s/_[0-9a-f]{8}\\b//g"  # the guard's and the recorder's
+    list_rules = f"ip rule; nft --stateless --terse list ruleset | sed -E '{unique_names}' | sort"
     rules = web1.run_ok("sh", "-ec", list_rules)
 
     with team.site.losing_no_packet(*NODES):

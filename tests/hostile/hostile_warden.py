@@ -42,7 +42,9 @@ class HostileWarden:
 
     def send(self, command: bytes) -> bytes | int | str:
         """Return the helper's result, its errno, or "HelperGone"."""
-        return self.evaluate(f"helper.socket.sendall({command!r}) or attempt(helper._receive_reply)")
+        for start in range(0, len(command), 1 << 14):  # an expression has to fit into one message
+            self.evaluate(f"helper.socket.sendall({command[start : start + (1 << 14)]!r})")
+        return self.evaluate("attempt(helper._receive_reply)")
 
     def call(self, action: IntEnum, *records: Fields) -> bytes | int | str:
         return self.send(encode_command(action, records))

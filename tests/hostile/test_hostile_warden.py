@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from privhelper import rtnetlink as rt
-from privhelper.bounds import LAST_STEP, MAIN_TABLE
+from privhelper.bounds import LAST_STEP, MAIN_TABLE, MAX_RULES
 from privhelper.netlink import CREATE
 from privhelper.protocol import (
     HEADER,
@@ -39,6 +39,7 @@ from tests.hostile.hostile_warden import HostileWarden
 from tests.hostile.invented_members import ALPHA
 from tests.hostile.operator_settings import HOST_ROUTE
 from tests.lab import until
+from tests.lab.backends import USERSPACE
 from tests.lab.mesh import INTERFACE
 from tests.lab.processes import capabilities, proc_status
 from tests.lab.requirements import needs_lasting_tables
@@ -92,6 +93,7 @@ OUT_OF_BOUNDS = {
     "2: a rule to the operator's table": (RulesAction.FOR_SUBNETS, rule(str(SUBNET), 100)),
     "2: a rule in front of all others": (RulesAction.FOR_SUBNETS, rule(str(SUBNET), overlay_priority=7)),
     "2: a rule behind the others": (RulesAction.FOR_SUBNETS, rule(str(SUBNET), step=LAST_STEP + 1)),
+    "2: thousands of rules": (RulesAction.FOR_SUBNETS, *(rule(str(SUBNET), mark=n) for n in range(MAX_RULES + 1))),
     "2: wide routes for the overlay net": (RulesAction.FOR_OVERLAY_NET, rule("10.77.0.0/20")),
     "3: a peer outside the overlay net": (PeerAction.SET, peer(STRANGER)),
     "3: a peer for everything": (PeerAction.SET, peer(subnet="0.0.0.0/0")),
@@ -190,6 +192,15 @@ def test_the_access_rules_only_go_after_the_peers_and_the_key(own_warden: Hostil
     mesh_state = read_host(own_warden.node).mesh_state
     assert (mesh_state.key, mesh_state.peers) == (None, {})
     assert f"inet {name_table(INTERFACE)}" not in own_warden.node.run("nft", "list", "tables").stdout
+
+
+@pytest.mark.guards("T-99")
+@pytest.mark.backend(USERSPACE)
+def test_wireguard_go_gets_no_peer_once_its_key_is_gone(own_warden: HostileWarden) -> None:
+    """Unlike the kernel, it takes a key of zeros for a key, and everybody knows that one."""
+    assert own_warden.call(AccessAction.DELETE_TABLE) == b""
+    assert own_warden.call(PeerAction.SET, peer()) == errno.ENOKEY
+    assert not own_warden.machine.has_peer(ALPHA)
 
 
 MALFORMED = {

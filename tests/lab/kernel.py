@@ -6,7 +6,7 @@ import socket
 from typing import Final
 
 SO_PASSRIGHTS: Final = 83
-"""A second copy of the number in privhelper/sandbox.py. So the tests notice if the first one is wrong."""
+"""A second copy of the number in wesher/warden/passed_fds.py. So the tests notice if the first one is wrong."""
 
 
 def can_refuse_descriptors() -> bool:

@@ -15,7 +15,7 @@ import sys
 from contextlib import closing, suppress
 from typing import NamedTuple, NoReturn
 
-from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
+from privhelper.sandbox import NET_ADMIN, NoSandbox
 from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, unquote_variables
 from wesher.common.config.settings import Settings
 from wesher.common.host.files import umask
@@ -52,6 +52,7 @@ from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error
 from wesher.warden.options import Pinned
+from wesher.warden.passed_fds import refuse_passed_fds
 from wesher.warden.service_manager import ServiceManager
 
 log = logging.getLogger("helper")

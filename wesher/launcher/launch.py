@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from privhelper.bounds import Network
-from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
+from privhelper.sandbox import NET_ADMIN, NoSandbox
 from wesher.common.config.agent import HELPER_FD, AgentConfig
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.names import SplitDomain
@@ -81,6 +81,7 @@ from wesher.launcher.wireguard import wireguard_go
 from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import try_kernel_wireguard
 from wesher.warden.options import Pinned
+from wesher.warden.passed_fds import refuse_passed_fds
 from wesher.warden.service_manager import ServiceManager
 
 AGENT_MODULE: Final = "wesher.agent"

@@ -30,7 +30,7 @@ The second tier carries that out. It sees only values that have passed the rules
 The third doesn't interpret requests, except that `server` looks at their version and operation, and `host_networks`
 looks up the route to an endpoint:
 
-    __main__, configuration        startup
+    __main__, configuration        startup, with `passed_fds`
     server, schedule, lifetime     the main loop, when it checks the host, and when it exits
     reload                         new access rules from root
     repairs                        undoing other programs' changes

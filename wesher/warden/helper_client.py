@@ -15,7 +15,7 @@ from privhelper.protocol import (
     FORMATS,
     HEADER,
     MAX_SUBNETS,
-    READING,
+    READING_HEADER,
     REPLY,
     AccessAction,
     AddressAction,
@@ -147,8 +147,8 @@ class Device:
 
     def read(self) -> Reading:
         result = self._helper.call(ReadAction.PEERS)
-        has_key, port = READING.unpack_from(result)
-        return Reading(has_key, port, peers=result[READING.size :])
+        has_key, port = READING_HEADER.unpack_from(result)
+        return Reading(has_key, port, peers=result[READING_HEADER.size :])
 
     def _change_peers(self, *records: Fields) -> None:
         """Send `records` now, or at the end of the current `batch` if there is one."""

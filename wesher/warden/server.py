@@ -17,12 +17,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from privhelper.sandbox import refuse_passed_fds
 from wesher.warden import protocol
 from wesher.warden.helper_client import Helper
 from wesher.warden.lifetime import NEVER, Cause, Lifetime
 from wesher.warden.log import Log
 from wesher.warden.mesh import Mesh
+from wesher.warden.passed_fds import refuse_passed_fds
 from wesher.warden.protocol import Event, Op
 from wesher.warden.repairs import Repairs
 from wesher.warden.schedule import CHECK_INTERVAL_S, Schedule

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from privhelper.sandbox import refuse_passed_fds
 from tests.lab.kernel import SO_PASSRIGHTS, can_refuse_descriptors
+from wesher.warden.passed_fds import refuse_passed_fds
 
 pytestmark = pytest.mark.needs(can_refuse_descriptors(), "socket that refuses descriptors (Linux 6.16)")
 

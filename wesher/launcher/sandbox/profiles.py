@@ -22,7 +22,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from privhelper.sandbox import SO_PASSRIGHTS
 from wesher.common.host.addresses import (
     IP_PKTINFO,
     IPV6_ADDR_PREFERENCES,
@@ -34,6 +33,7 @@ from wesher.common.host.addresses import (
     UDP_GRO,
     UDP_SEGMENT,
 )
+from wesher.warden.passed_fds import SO_PASSRIGHTS
 
 Comparison = Literal["==", "<", ">", "has", "lacks"]
 """How an argument is compared with a number. `has` requires all of the number's bits to be set, and `lacks` none."""
