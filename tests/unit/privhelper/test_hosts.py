@@ -199,6 +199,7 @@ edits = st.one_of(
 
 @given(files(), st.lists(edits, max_size=12))
 @example(b"a", [("set", [A]), ("append", b"b"), ("set", [B]), ("restart", None), ("append", b"c"), ("set", [])])
+@example(LINES[0][:-1], [("append", b"192.168.1.7 new\n")])
 def test_lines_that_the_operator_appends_meanwhile_stay_to_the_byte(
     content: bytes, actions: list[tuple[str, object]]
 ) -> None:
