@@ -10,12 +10,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
+from typing import TYPE_CHECKING
 
-from privhelper.bounds import Network
 from wesher.common.policy.grants import FromNode, Grant, Target
 from wesher.common.policy.policy import Policy
 from wesher.common.wording.text import abbreviate_list, shorten
-from wesher.warden.options import AccessRule
+
+if TYPE_CHECKING:  # 1.0.0 has these in other modules
+    from privhelper.bounds import Network
+    from wesher.warden.options import AccessRule
 
 
 def implies_subnets(version: str) -> bool:
