@@ -344,14 +344,9 @@ lay_out_package() {
   find . -exec touch --no-dereference --date "@$SOURCE_DATE_EPOCH" {} +
 }
 
-# Print the script that runs before a package in the format $1 is unpacked. It has to bring along the parser for the
-# settings file, and the names of the variables, which come from the options' table.
+# Print the script that runs before a package in the format $1 is unpacked.
 print_preinst() {
-  local variables
-  variables=$(run_python -c 'from wesher.common.service.instance import OPTIONS_BY_VARIABLE as v; print(*v)')
-  { cat "$checkout/wesher/common/config/env_file.py" &&
-    sed "s/@VARIABLES@/$variables/" "$checkout/dist/release/check-settings.py"; } >"$work/check-settings.py"
-  sed -e "s/@FORMAT@/$1/" -e "/^@CHECK_SETTINGS@\$/{r $work/check-settings.py" -e 'd}' "$checkout/dist/release/preinst.sh"
+  sed "s/@FORMAT@/$1/" "$checkout/dist/release/preinst.sh"
   print_obstacles
 }
 

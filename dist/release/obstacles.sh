@@ -6,42 +6,11 @@ obstacle() {
   exit 1
 }
 
-is_guard_new() {
-  [ -x /opt/wesher/current/bin/wesher ] && ! /opt/wesher/current/bin/wesher --forward-from= --version >/dev/null 2>&1
+# Upgrades start from 1.0.0-1060. That number is different if it was built without git's history, so the build is
+# recognized by its last change.
+is_too_old() {
+  ! grep -qs cache_per_node /opt/wesher/current/lib/packages/wesher/common/policy/policy.py
 }
-
-list_foreign_nat() {
-  {
-    nft list ruleset | sed '/^table [a-z0-9]* wesher {/,/^}/d'
-    iptables-save; ip6tables-save; iptables-legacy-save; ip6tables-legacy-save
-  } 2>/dev/null | grep -E 'masquerade|snat (ip6? )?to|-j (MASQUERADE|SNAT)'
-}
-
-# The guard would cut off the networks that a table of the administrator's masquerades into the mesh.
-for settings in /etc/default/wesher /etc/default/wesher-*; do
-  [ -f "$settings" ] && ! grep -q '^[[:space:]]*WESHER_FORWARD_FROM=' "$settings" || continue
-  interface=$(sed -n "s/^[[:space:]]*WESHER_INTERFACE=[\"']*\([^\"'[:space:]]*\).*/\1/p" "$settings" | tail -n 1)
-  [ "$settings" = /etc/default/wesher ] || interface=${settings#/etc/default/wesher-}
-  interface=${interface:-wgoverlay}
-  if list_foreign_nat | grep -Eq "oif(name)? (\{[^}]*)?\"$interface\"|[^!] -o $interface " && is_guard_new; then
-    obstacle "this host's firewall masquerades other networks into $interface, but the new release only lets in those" \
-      "that a setting names; add a line such as WESHER_FORWARD_FROM=192.168.7.0/24 to $settings, or leave its value" \
-      "empty if that rule is only for this host's containers, and try again"
-  fi
-done
-
-# A node with access rules no longer starts if they would vanish along with its helper.
-can_keep_tables='from wesher.launcher.wireguard.access_table import choose_table_flags as choose; choose(has_store=False)'
-for published in /run/wesher-priv/settings*/*.json; do
-  grep -Fqs '["allow", ' "$published" || continue
-  helper=$(sed -n 's/.*\["service", "\(wesher-privhelper[^"]*\)"\].*/\1/p' "$published")
-  [ "$helper" ] && systemctl --quiet is-active "$helper" || continue
-  [ "$(systemctl show --value --property=NFileDescriptorStore "$helper")" = 0 ] || continue
-  if is_guard_new && ! /opt/wesher/current/bin/python -Ic "$can_keep_tables" 2>/dev/null; then
-    obstacle "$helper.service would not start again: systemd doesn't keep the socket that owns its access rules, as" \
-      "when SELinux forbids that, and this kernel can't keep them by itself; boot Linux 6.9 or newer, and try again"
-  fi
-done
 
 # Before 1.1, a gateway's rules without a destination also opened its subnets.
 find_closing_subnets() {
@@ -58,12 +27,14 @@ may_be_gateway_with_rules() {
   return 1
 }
 
-case $(readlink /opt/wesher/current) in 0.* | 1.0.*)
+installed=$(readlink /opt/wesher/current) || true
+case $installed in 0.* | 1.0.*)
   if [ -x /opt/wesher/current/bin/python ]; then
+    ! is_too_old || obstacle "wesher $installed is too old for this upgrade; install 1.0.0-1060 first"
     status=0
     closing=$(find_closing_subnets) || status=$?
     [ $status != 3 ] || obstacle "$closing"
-    # A build from before 1.0.0 was final lacks the modules for that check.
+    # If that check itself has failed, any gateway with rules needs consent.
     if [ $status != 0 ] && may_be_gateway_with_rules && ! ls /run/wesher.close-subnets* >/dev/null 2>&1; then
       obstacle "in the new release, a rule without a destination only opens this node itself, and not its subnets; add" \
         "a rule such as anna:192.168.7.0/24:22 for what should stay open there, run" \

@@ -4,11 +4,6 @@ refuse() {
   echo "wesher: error: $*" >&2
   exit 1
 }
-find_mistake() {
-  /opt/wesher/current/bin/python -I - "$@" <<'PYTHON'
-@CHECK_SETTINGS@
-PYTHON
-}
 sudo=$(command -v sudo || true)
 if [ "$(cat /opt/wesher/package 2>/dev/null)" != @FORMAT@ ]; then
   [ ! -e /opt/wesher/current ] ||
@@ -17,21 +12,6 @@ if [ "$(cat /opt/wesher/package 2>/dev/null)" != @FORMAT@ ]; then
     [ ! -e $file ] || dpkg-query --search $file ${file#/usr} 2>/dev/null | grep -q . || rpm -qf $file >/dev/null 2>&1 ||
       refuse "this package would overwrite $file; move it to /usr/local/sbin (program) or /etc/systemd/system (unit)"
   done
-fi
-
-# A package manager can't go back once it has unpacked, so check now that no running or enabled node would be left
-# without settings. An older release has no last good ones to fall back on.
-if [ -x /opt/wesher/current/bin/python ] && [ -d /run/systemd/system ]; then
-  units=$(
-    systemctl list-units --plain --no-legend --full --state=active,activating 'wesher*.service' | cut -d ' ' -f 1
-    for link in /etc/systemd/system/*.wants/wesher*.service; do [ ! -L "$link" ] || echo "${link##*/}"; done
-  )
-  # shellcheck disable=SC2086 # a list
-  files=$(systemctl show --property=EnvironmentFiles --value -- $units | cut -d ' ' -f 1)
-  status=0
-  # shellcheck disable=SC2086 # a list
-  mistake=$(find_mistake $files) || status=$?
-  [ $status != 3 ] || refuse "wesher would refuse its settings: $mistake. Nothing was changed"
 fi
 
 for directory in /opt/wesher /opt; do [ ! -d $directory ] || break; done

@@ -1,21 +1,17 @@
-"""What the commands and an upgrade find on a host whose own network overlaps an accepted subnet."""
+"""What the commands find on a host whose own network overlaps an accepted subnet."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
 from ipaddress import ip_address, ip_network
-from types import SimpleNamespace
 from typing import Final
 
 import pytest
 
 from tests.contract.machine import NamespaceMachine
-from wesher.admin.installer import health, services
 from wesher.admin.settings.clients import Client, find_route
-from wesher.common.config.settings import Settings
 from wesher.common.host.addresses import find_source_address
-from wesher.common.wording import advice
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
 from wesher.launcher.wireguard.route_probes import remove_probe_exemptions
@@ -83,33 +79,22 @@ def test_a_bridge_is_the_hosts_own_only_while_it_leads_to_no_other_network(machi
     assert find_overlaps(SubnetSettings([SUBNET]))
 
 
-def test_an_upgrade_names_the_setting(machine: NamespaceMachine, monkeypatch: pytest.MonkeyPatch) -> None:
-    machine.ip(*LAN, f"address add {LAN_ADDRESS}/24 dev lan")
-    variables = {"WESHER_ACCEPT_ROUTES": str(SUBNET)}
-    monkeypatch.setattr(advice, "_setup", advice.get_setup())  # restored after the test
-    monkeypatch.setattr(services, "list_agents", lambda: ["wesher"])
-    monkeypatch.setattr(health, "read_service", lambda _: SimpleNamespace(options=Settings(variables)))
-
-    (warning,) = health.describe_overlaps()
-    assert f"wesher set inside+={SUBNET}" in warning
-    variables["WESHER_ROUTES"] = str(SUBNET)
-    assert not health.describe_overlaps()
-
-
 @pytest.mark.parametrize("length", [24, 16])
-def test_a_neighbour_does_not_look_cut_off_to_a_trial(
-    machine: NamespaceMachine, monkeypatch: pytest.MonkeyPatch, length: int
-) -> None:
-    """This release follows the route of the answers. The one before it asks for that of a new UDP socket."""
+def test_a_neighbour_does_not_look_cut_off_to_a_trial(machine: NamespaceMachine, length: int) -> None:
+    """A trial follows the route of the answers, which differs from that of a new connection."""
     machine.ip(*LAN, f"address add {LAN_ADDRESS}/{length} dev lan")
-    monkeypatch.setattr(health, "list_clients", lambda: [NEIGHBOUR])
     assert find_route(NEIGHBOUR) == LAN_ADDRESS
 
     start_helper(machine)
     assert find_route(NEIGHBOUR) == LAN_ADDRESS
     assert find_source_address(NEIGHBOUR.address) == OVERLAY_ADDRESS
 
-    health.vouch_for_neighbours()
+
+def test_the_rule_that_a_trial_of_1_0_0_has_left_is_removed(machine: NamespaceMachine) -> None:
+    machine.ip(*LAN, f"address add {LAN_ADDRESS}/24 dev lan")
+    start_helper(machine)
+    machine.ip(f"rule add to {NEIGHBOUR.address} ipproto 17 dport 9 lookup main protocol kernel")
     assert find_source_address(NEIGHBOUR.address) == LAN_ADDRESS
+
     remove_probe_exemptions()
     assert find_source_address(NEIGHBOUR.address) == OVERLAY_ADDRESS

@@ -11,7 +11,7 @@ import pytest
 
 from tests.deploy.cloud_init import Cloud, open_cloud
 from tests.deploy.machine import SUITES, TOOLS, Machine, MachineFactory
-from tests.deploy.releases import DEB, EARLIER, NOW, OLDEST, RUN, Layers, Way, make_releases, make_upgrade_releases
+from tests.deploy.releases import DEB, EARLIER, NOW, RUN, TOO_OLD, Layers, Way, make_releases, make_upgrade_releases
 from tests.lab.ci import skip_but_in_ci
 
 
@@ -45,9 +45,9 @@ def upgrade_releases(factory: MachineFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
-def oldest_releases(factory: MachineFactory) -> Path:
-    """Like `releases`, with OLDEST to upgrade from."""
-    return make_upgrade_releases(factory, OLDEST)
+def all_releases(factory: MachineFactory) -> Path:
+    """Like `upgrade_releases`, with TOO_OLD too."""
+    return make_upgrade_releases(factory, TOO_OLD, EARLIER)
 
 
 @pytest.fixture

@@ -23,10 +23,10 @@ LATER: Final = "99.0.1"
 EARLIER: Final = "1.0.0"
 """The release from which a mesh must be able to upgrade."""
 
-OLDEST: Final = "0.9.0"
-"""A build from before the guard, the record of connections and changes in place, with a lower number."""
+TOO_OLD: Final = "0.9.0"
+"""A build from before EARLIER and the record of connections, with a lower number. Only EARLIER may replace it."""
 
-_COMMITS: Final = {EARLIER: "73a6336b", OLDEST: "d077ac9e"}
+_COMMITS: Final = {EARLIER: "73a6336b", TOO_OLD: "d077ac9e"}
 """Building these needs a clone with its history."""
 
 ROOT: Final = "/opt/wesher"
@@ -51,20 +51,21 @@ def make_releases(factory: MachineFactory, formats: tuple[str, ...] = ("run", "d
     return factory.use_cache("+".join(("releases", *formats)), read_files(*SOURCES), fill)
 
 
-def make_upgrade_releases(factory: MachineFactory, version: str) -> Path:
-    """Like `make_releases`, with EARLIER or OLDEST too."""
+def make_upgrade_releases(factory: MachineFactory, *versions: str) -> Path:
+    """Like `make_releases`, with these `versions` too, each of which is EARLIER or TOO_OLD."""
     releases = make_releases(factory)
+    srv = factory.directory(f"releases-since-{min(versions)}")
+    subprocess.run(["cp", "--archive", "--link", *releases.iterdir(), srv], check=True)
 
-    def build_earlier(output: Path) -> None:
+    def build_earlier(version: str, output: Path) -> None:
         with tempfile.TemporaryDirectory() as checkout:
             archive = subprocess.check_output(["git", "archive", _COMMITS[version]], cwd=CHECKOUT)
             subprocess.run(["tar", "-xC", checkout], input=archive, check=True)
             build(version, get_inputs(factory), output, ARCHITECTURE, "run", "deb", checkout=Path(checkout))
 
-    earlier = factory.use_cache(f"earlier+{version}", _COMMITS[version].encode(), build_earlier)
-    srv = factory.directory(f"releases-since-{version}")
-    subprocess.run(["cp", "--archive", "--link", *releases.iterdir(), srv], check=True)
-    subprocess.run(["cp", "--archive", "--link", earlier, srv / version], check=True)
+    for version in versions:
+        earlier = factory.use_cache(f"earlier+{version}", _COMMITS[version].encode(), partial(build_earlier, version))
+        subprocess.run(["cp", "--archive", "--link", earlier, srv / version], check=True)
     return srv
 
 

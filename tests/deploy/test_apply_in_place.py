@@ -1,11 +1,10 @@
-"""`wesher-owner` changes rules, groups and guests without a restart, except on nodes of the earlier release.
+"""`wesher-owner` changes rules, groups and guests without a restart.
 
 hub1 serves the guests. tests/vm/test_kernel_reload.py counts the packets on the kernel's WireGuard.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,7 +14,7 @@ import pytest
 
 from tests.deploy.machine import MachineFactory
 from tests.deploy.mesh import AGENT, HELPER, main_pid, status
-from tests.deploy.releases import OLDEST, RUN, Layers, Way
+from tests.deploy.releases import Layers, Way
 from tests.deploy.test_owner import Site, open_sites
 from tests.deploy.test_team import Team
 from tests.lab.datagrams import stream_datagrams
@@ -89,27 +88,3 @@ def test_a_hundred_changes_lose_no_permitted_packet_and_let_no_other_through(
         assert from_guest.arrived == {5433: from_guest.sent}
         assert list_processes(team) == processes
         team.site.await_no_complaint("hub1", "web1")
-
-
-def test_nodes_of_the_earlier_release_restart_in_turns(factory: MachineFactory, oldest_releases: Path) -> None:
-    with factory.machine(oldest_releases) as machine:
-        assert RUN.install(machine, OLDEST).status == 0
-        disk = machine.layer()
-
-    with open_sites(factory, oldest_releases, lambda _: disk) as make_site:
-        site = make_site(["hub1", "web1", "db1"], [])
-        for machine in (site.laptop, site.servers["web1"]):
-            assert RUN.install(machine).status == 0
-        team = make_team(site)
-        before = list_processes(team)
-
-        with site.losing_no_packet(*site.servers):
-            output = toggle(team, OPEN_PORT)
-        methods = dict(re.findall(r"(?m)^Changed (at once|in turns).*: (.*)", output))
-        assert (methods["at once"], set(methods["in turns"].split(", "))) == ("web1", {"hub1", "db1"})
-        assert {name for name, processes in list_processes(team).items() if processes == before[name]} == {"web1"}
-
-        for name in site.servers:
-            with stream_datagrams(team.pids["bob-phone"], team.pids[name], team.addresses[name], (80, 22)) as tally:
-                assert (tally.is_arriving(80), tally.is_arriving(22)) == (True, False), name
-        team.assert_settled()

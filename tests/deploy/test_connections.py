@@ -1,7 +1,7 @@
 """The record of connections under real systemd, with wesher-owner on a laptop.
 
 The first tests share one mesh, and run in order. db1 has rules, hub1 serves Bob's phone, web1 has no rules, and old1
-runs the release before the record.
+runs the earlier release.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import pytest
 
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import connect, main_pid, start_pair, status
-from tests.deploy.releases import NOW, OLDEST, RUN, Layers, Way
+from tests.deploy.releases import EARLIER, NOW, RUN, Layers, Way
 from tests.deploy.test_owner import open_sites
 from tests.deploy.test_team import Team
 from tests.lab import bound, pages, until
@@ -46,10 +46,10 @@ allow = ["web*:5432"]
 
 
 @pytest.fixture(scope="module")
-def team(factory: MachineFactory, oldest_releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Team]:
-    with open_sites(factory, oldest_releases, layers) as make_site:
+def team(factory: MachineFactory, upgrade_releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Team]:
+    with open_sites(factory, upgrade_releases, layers) as make_site:
         site = make_site(NODES[:-1], NODES[-1:])
-        assert RUN.install(site.servers["old1"], OLDEST).status == 0
+        assert RUN.install(site.servers["old1"], EARLIER).status == 0
         site.start_mesh(*NODES)
         team = Team(site)
         for name, server in site.servers.items():
@@ -122,8 +122,8 @@ def test_the_guide(team: Team) -> None:
             client.connect((team.addresses["db1"], 5432))
             team.run(pages.CONNECTIONS.find("wesher-owner report"))
     usage = team.run("sed -n '/id=.usage/,/<.section/p' mesh.html")
-    assert ["in use now" in row for row in usage.split("<tr>") if "web*:5432" in row] == [True]
-    assert "old1" in usage.rpartition("<tr>")[2], "its use of the rules is unknown"
+    rule_rows = [row for row in usage.split("<tr>") if "web*:5432" in row]
+    assert {"db1" in row: "in use now" in row for row in rule_rows} == {True: True, False: False}, "old1 has it too"
 
     probes = [("bob-phone", "db1", 5432), ("bob-phone", "db1", 443), ("bob-phone", "hub1", 443), ("web1", "db1", 22)]
     assert [connects(team, *probe) for probe in probes] == [False, True, True, False]
@@ -143,7 +143,7 @@ def test_the_guide(team: Team) -> None:
     assert seen == {("db1", 5432, False), ("db1", 443, True), ("hub1", 443, True)}
     device = f"192.168.77.{100 + team.devices['bob-phone'].number}"
     assert {(visit["source"], visit["endpoint"]) for visit in answer["visits"]} == {("bob-phone", device)}
-    assert list_gaps(ask(team, "", since)) == {("web1", "unfiltered"), ("old1", "old"), ("hub1", "exit")}
+    assert list_gaps(ask(team, "", since)) == {("web1", "unfiltered"), ("old1", "unrouted"), ("hub1", "exit")}
     assert "No such connection was made" in team.run(f"wesher-owner connections --from hub1 --to db1 --since {since}")
 
     commands = pages.CONNECTIONS.find("sudo wesher connections").replace("10.70.0.12", team.addresses["bob-phone"])
@@ -225,7 +225,7 @@ def test_a_recorder_that_hangs_or_fails_changes_nothing_that_the_rules_admit(tea
     assert (("web1", 6379, False, 1) in summarize(answer), answer["gaps"]) == (True, [])
 
 
-def test_an_upgrade_starts_the_record_and_going_back_leaves_a_gap(team: Team) -> None:
+def test_an_upgraded_node_that_admits_no_guest_has_a_gap_for_them(team: Team) -> None:
     old1 = team.site.servers["old1"]
 
     def verdicts() -> list[bool]:
@@ -238,14 +238,6 @@ def test_an_upgrade_starts_the_record_and_going_back_leaves_a_gap(team: Team) ->
     answer = ask(team, "--to old1", since)
     assert summarize(answer) == {("web1", 5432, True, 1), ("hub1", 5432, False, 1)}
     assert list_gaps(answer) == {("old1", "unrouted")}, "it admits no guest, and so never saw bob-phone's attempt"
-
-    done = RUN.install(old1, OLDEST)
-    assert done.status == 0, done
-    assert verdicts() == [True, False, False]
-    assert is_recording(old1), "the earlier release doesn't know that unit"
-    old1.run_ok("systemctl", "stop", UNIT)
-    assert RUN.install(old1, NOW).status == 0
-    assert list_gaps(ask(team, "--to old1", since)) == {("old1", "stopped"), ("old1", "unrouted")}
 
 
 def test_revoked_devices_keep_their_names_in_the_record(team: Team) -> None:

@@ -1,6 +1,6 @@
 """Rules with protocols, nested groups and a loan until a date, through an upgrade, reboots and a revocation.
 
-web1 and db1 start with the earlier release. web1 keeps it, because none of its rules names a protocol.
+web1 and db1 start with the earlier release. web1 keeps it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import pytest
 
 from tests.deploy.machine import MachineFactory
 from tests.deploy.mesh import status
-from tests.deploy.releases import OLDEST, RUN
+from tests.deploy.releases import EARLIER, RUN
 from tests.deploy.test_team import PORTS, Team, open_mixed_team
 from tests.lab import bound, until
 from tests.lab.datagrams import open_socket
@@ -101,8 +101,8 @@ def reboot(team: Team, *names: str) -> None:
 
 
 @pytest.fixture
-def team(factory: MachineFactory, oldest_releases: Path) -> Iterator[Team]:
-    with open_mixed_team(factory, oldest_releases, RULES, current=["hub1"], earlier=["web1", "db1"]) as opened:
+def team(factory: MachineFactory, upgrade_releases: Path) -> Iterator[Team]:
+    with open_mixed_team(factory, upgrade_releases, RULES, current=["hub1"], earlier=["web1", "db1"]) as opened:
         yield opened
 
 
@@ -118,19 +118,11 @@ def test_the_life_of_a_loan_under_rules_with_protocols(team: Team) -> None:
     await_rights(team, anna=OPEN_TO_ANNA, carl=OPEN_TO_CARL)
     expire_and_extend(team)
     leave_a_group_and_revoke(team)
-    assert status(team.site.servers["web1"])["version"] == f"{OLDEST}-1"
+    assert status(team.site.servers["web1"])["version"] == f"{EARLIER}-1"
 
 
 def name_protocols(team: Team) -> None:
-    """db1 is named, and gets no rule without its protocol instead."""
-    settings = [server.run_ok("wesher", "set") for server in team.site.servers.values()]
     team.check_out(team.read().replace(FIRST_RULES_OF_DB, LATER_RULES_OF_DB))
-    for command in ("plan", "apply --yes"):
-        done = team.attempt(f"wesher-owner {command}")
-        assert (done.status, set(re.findall(r"upgrade (\w+) FILE", done.out))) == (1, {"db1"})
-        assert [server.run_ok("wesher", "set") for server in team.site.servers.values()] == settings
-    await_rights(team, anna=ANNA_ELSEWHERE | both("db1", 445), carl=CARL_ELSEWHERE | both("db1", 445))
-
     team.run(f"wesher-owner upgrade db1 {RUN.locate()}; wesher-owner apply --yes")
     await_rights(team, anna=OPEN_TO_ANNA, carl=OPEN_TO_CARL)
 

@@ -20,7 +20,7 @@ import pytest
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import main_pid, status
 from tests.deploy.packages import install_packages
-from tests.deploy.releases import NOW, OLDEST, RUN, Layers, Way
+from tests.deploy.releases import EARLIER, NOW, RUN, Layers, Way
 from tests.deploy.test_owner import open_sites
 from tests.deploy.test_team import Team
 from tests.lab import Node, pages, until
@@ -72,10 +72,10 @@ class Office:
 
 
 @pytest.fixture
-def office(factory: MachineFactory, oldest_releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Office]:
-    with open_sites(factory, oldest_releases, layers) as make_site, ExitStack() as stack:
+def office(factory: MachineFactory, upgrade_releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Office]:
+    with open_sites(factory, upgrade_releases, layers) as make_site, ExitStack() as stack:
         site = make_site(NODES[:3], NODES[3:])
-        assert RUN.install(site.servers["old1"], OLDEST).status == 0
+        assert RUN.install(site.servers["old1"], EARLIER).status == 0
         install_packages(factory, site.servers["hub1"], ["systemd-resolved"])
         site.servers["hub1"].run_ok("sh", "-ec", USE_RESOLVED)
 
@@ -151,15 +151,11 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
         assert before in team.read()
         team.check_out(team.read().replace(before, after))
 
-    # The old node is named before anything changes, and can be left out.
-    edit(OLD_RULES, names + OLD_RULES)
-    refused = team.attempt("wesher-owner apply --yes")
-    assert (refused.status, "wesher-owner upgrade old1" in refused.out) == (1, True)
-    assert not any("wiki" in list_written(server) for server in site.servers.values())
-    edit(OLD_RULES, OLD_RULES + WITHOUT_NAMES)
+    # A later section leaves a node out.
+    edit(OLD_RULES, names + OLD_RULES + WITHOUT_NAMES)
     team.run("wesher-owner apply --yes")
     await_names(office, wiki="web1")
-    assert list_written(old) == {"hub1", "gw1", "web1"}
+    assert list_written(old).isdisjoint({"wiki", "nas"})
     assert (resolve(gateway, "nas"), resolve(web, "nas"), resolve(web, "wiki")) == (NAS, None, team.addresses["web1"])
 
     # The names have opened nothing.
@@ -179,12 +175,10 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     team.run("wesher-owner apply --yes")
     assert (resolve(hub, "wiki"), main_pid(hub, "wesher-privhelper")) == (team.addresses["old1"], helper)
 
-    # An upgrade adds lines, and going back leaves none of them.
-    assert RUN.install(old, NOW).status == 0
+    # The names outlast an upgrade.
     old.run_ok("wesher", "set", "aliases=wiki=old1,nas=192.168.7.20", "accept-routes=192.168.7.0/24")
-    until(lambda: {"web1.mesh", "wiki", "nas"} <= list_written(old), 30, "the upgraded node has further names")
-    assert RUN.install(old, OLDEST).status == 0
-    until(lambda: list_written(old) == {"hub1", "gw1", "web1"}, 30, "the earlier release has only its own lines")
+    assert RUN.install(old, NOW).status == 0
+    until(lambda: {"web1.mesh", "wiki", "nas"} <= list_written(old), 30, "the upgraded node has the names")
 
     # While wesher is stopped, the aliases and the domain stay, and lead nowhere.
     hub.run_ok("sh", "-ec", KEEP_LOOKING_UP)

@@ -1,4 +1,4 @@
-"""Only the tunnel carries the mesh's traffic, on a node that runs as a service and has been upgraded.
+"""Only the tunnel carries the mesh's traffic, on a node that runs as a service.
 
 The network is that of tests/e2e/test_only_the_tunnel.py, and the node is the office's router.
 """
@@ -7,16 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from tests.deploy import lan
-from tests.deploy.machine import Machine, MachineFactory, differences
-from tests.deploy.mesh import AGENT, HELPER, main_pid, status
-from tests.deploy.releases import DEB, LATER, NOW, OLDEST, RUN, Way
+from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.mesh import AGENT, HELPER, status
+from tests.deploy.releases import LATER, RUN
 from tests.deploy.test_egress import add_drop_in, can_send, check
 from tests.lab import Lab, Node, until
 from tests.lab.eavesdroppers import Eavesdroppers
@@ -35,7 +34,7 @@ table ip offices {
     }
 }
 """
-"""How the earlier release's documents let an office into the mesh."""
+"""An administrator's own rule, which would let any network into the mesh."""
 
 
 @dataclass(frozen=True)
@@ -49,10 +48,6 @@ class Scene:
     def members_address(self) -> str:
         return str(status(self.node)["peers"][0]["overlay_addr"])
 
-    def install(self, way: Way, version: str) -> None:
-        done = way.install(self.node, version)
-        assert done.status == 0, done
-
     def join(self) -> None:
         self.node.write("/etc/credstore/wesher.cluster-key", CLUSTER_KEY_TEXT, "600")
         self.node.run_ok("wesher", "set", f"overlay-net={NET}", f"join={self.member.address}")
@@ -64,9 +59,9 @@ class Scene:
 
 
 @pytest.fixture
-def scene(factory: MachineFactory, oldest_releases: Path) -> Iterator[Scene]:
+def scene(factory: MachineFactory, releases: Path) -> Iterator[Scene]:
     """Return the machines. The node is a router that has no wesher yet."""
-    with Lab(4) as lab, factory.machine(oldest_releases) as node:
+    with Lab(4) as lab, factory.machine(releases) as node:
         _, member, neighbour, desk = lab.nodes  # the node has the name of the first
         lan.plug_in(node, lab, "node")
         desk.inside.ip("link set eth0 down", f"link add office type veth peer name office netns {node.pid}")
@@ -79,41 +74,11 @@ def scene(factory: MachineFactory, oldest_releases: Path) -> Iterator[Scene]:
         yield Scene(node, member, neighbour, desk)
 
 
-@pytest.mark.parametrize("way", [RUN, DEB], ids=lambda way: way.suffix)
-def test_an_upgrade_asks_which_networks_may_enter_and_a_rollback_leaves_no_guard(scene: Scene, way: Way) -> None:
-    node = scene.node
-    scene.install(way, OLDEST)
-    scene.join()
-    node.run_ok("nft", "-f", "-", stdin=SITE_TO_SITE)
-    member = scene.members_address
-    assert [stranger.ping(member, 5) for stranger in (scene.desk, scene.neighbour)] == [True, True]
-
-    before = (node.snapshot("/var/lib"), main_pid(node, HELPER))
-    refused = way.install(node, NOW)
-    assert refused.status != 0
-    assert f"WESHER_FORWARD_FROM={OFFICE} to /etc/default/wesher" in refused.err
-    assert (differences(before[0], node.snapshot("/var/lib")), main_pid(node, HELPER)) == ({}, before[1])
-
-    node.run_ok("tee", "--append", "/etc/default/wesher", stdin=f"WESHER_FORWARD_FROM={OFFICE}\n")
-    scene.install(way, NOW)
-    scene.await_mesh("the upgrade")
-    assert [stranger.ping(member, 2) for stranger in (scene.desk, scene.neighbour)] == [True, False]
-
-    node.run_ok("nft", "delete", "table", "ip", "offices")
-    assert (scene.desk.ping(member, 2), check(node)) == (True, "")
-    node.run_ok("wesher", "set", "forward-from=")
-    node.run_ok("nft", "-f", "-", stdin=SITE_TO_SITE)
-    assert not scene.desk.ping(member)
-
-    scene.install(way, OLDEST)
-    until(partial(scene.desk.ping, member), 30, "the earlier release lets the office in as before")
-
-
 @pytest.mark.parametrize("keeps_sockets", [True, False], ids=["stored", "withheld"])
 def test_no_stranger_gets_in_whatever_happens_to_the_service(scene: Scene, keeps_sockets: bool) -> None:
     """A store without room stands in for SELinux, which keeps systemd from taking a netfilter socket."""
     node = scene.node
-    scene.install(RUN, NOW)
+    assert RUN.install(node).status == 0
     if not keeps_sockets:
         for unit in (HELPER, "wesher-egress.service"):
             add_drop_in(node, unit, "FileDescriptorStoreMax=0")

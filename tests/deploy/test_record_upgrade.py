@@ -13,7 +13,7 @@ import pytest
 from tests.deploy.lan import ADDRESS, plug_in
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import status
-from tests.deploy.releases import EARLIER, NOW, OLDEST, RUN
+from tests.deploy.releases import EARLIER, NOW, RUN, TOO_OLD
 from tests.lab import Lab, until
 from tests.lab.guests import LINK, connect
 from tests.lab.owner import Owner
@@ -70,10 +70,11 @@ def open_hub(factory: MachineFactory, releases: Path, version: str) -> Iterator[
         yield Hub(machine, lab, version)
 
 
-def test_a_hub_whose_link_is_older_than_the_record_records_visits(
-    factory: MachineFactory, oldest_releases: Path
+def test_a_hub_from_before_the_record_is_upgraded_in_two_steps_and_records_visits(
+    factory: MachineFactory, all_releases: Path
 ) -> None:
-    with open_hub(factory, oldest_releases, OLDEST) as hub:
+    with open_hub(factory, all_releases, TOO_OLD) as hub:
+        hub.install(EARLIER)
         hub.install(NOW)
         hub.await_guest()
         hub.knock(1001)

@@ -1,6 +1,6 @@
 """Guests with two hubs, through an upgrade, the loss of a hub, reboots, an expiry and revocations.
 
-web1 and db1 start with the earlier release. db1 keeps it, because it only admits a guest that has a single hub.
+web1 and db1 start with the earlier release. db1 keeps it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import pytest
 
 from tests.deploy.machine import MachineFactory
 from tests.deploy.mesh import status
-from tests.deploy.releases import OLDEST, RUN
+from tests.deploy.releases import EARLIER, RUN
 from tests.deploy.test_team import Team, open_mixed_team
 from tests.lab import pages, until
 from tests.lab.guests import LINK, look_up
@@ -86,8 +86,8 @@ class Office(Team):
 
 
 @pytest.fixture
-def office(factory: MachineFactory, oldest_releases: Path) -> Iterator[Office]:
-    with open_mixed_team(factory, oldest_releases, RULES, current=HUBS, earlier=["web1", "db1"]) as team:
+def office(factory: MachineFactory, upgrade_releases: Path) -> Iterator[Office]:
+    with open_mixed_team(factory, upgrade_releases, RULES, current=HUBS, earlier=["web1", "db1"]) as team:
         yield Office(team.site, team.pids, team.addresses)
 
 
@@ -96,7 +96,7 @@ def test_the_life_of_guests_with_two_hubs(office: Office) -> None:
     lose_a_hub_and_reboot(office)
     expire_and_extend(office)
     revoke(office)
-    assert status(office.site.servers["db1"])["version"] == f"{OLDEST}-1"
+    assert status(office.site.servers["db1"])["version"] == f"{EARLIER}-1"
 
 
 def add_guests(office: Office) -> None:
@@ -109,11 +109,6 @@ def add_guests(office: Office) -> None:
 
     block = pages.PHONES.find("wesher-owner guest add-hub").replace("vpn2.example.com", "192.168.77.12")
     add_hub, add_with_two_hubs = block.splitlines()
-    before = office.read(), [server.run_ok("wesher", "set") for server in site.servers.values()]
-    refused = site.type(add_hub)
-    assert (refused.status, re.findall(r"upgrade (\w+) FILE", refused.screen)) == (1, ["web1"]), refused.screen
-    assert (office.read(), [server.run_ok("wesher", "set") for server in site.servers.values()]) == before
-
     office.run(f"wesher-owner upgrade web1 {RUN.locate()}")
     office.await_rights("bob-phone", "hub1", OPEN_TO_BOB)
     with office.open_connection("bob-phone") as carries_data:

@@ -12,7 +12,7 @@ import pytest
 from tests.deploy.disks import add_network, keep_disk_full
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, HELPER, connect, main_pid, start_pair, status
-from tests.deploy.releases import DEB, LATER, NOW, RPM, RUN, Way, on_each_debian
+from tests.deploy.releases import RUN, on_each_debian
 from tests.lab import until
 from tests.lab.faults import expect_cause
 from tests.lab.mesh import CLUSTER_KEY_TEXT
@@ -165,26 +165,6 @@ def test_a_second_mesh_without_good_settings_does_not_start_until_the_file_is_co
     until(lambda: machine.run("systemctl", "is-active", "wesher@lab").status == 0, 30, "it starts by itself")
     assert "mtu 1300" in machine.run_ok("ip", "link", "show", "lab")
     assert "wesher-settings" not in machine.run_ok("systemctl", "--failed")
-
-
-@pytest.mark.parametrize("way", [RUN, DEB, RPM], ids=lambda way: way.suffix)
-def test_an_upgrade_does_not_begin_if_the_node_would_not_start_again(installed: Machine, way: Way) -> None:
-    """The drop-in stands for the unit of an older release, which reads the file itself, and keeps no copy."""
-    start(installed)
-    installed.write(f"/etc/systemd/system/{AGENT}.d/old.conf", f"[Service]\nEnvironmentFile=-{SETTINGS}\n")
-    installed.run_ok("systemctl", "daemon-reload")
-    installed.run_ok("rm", f"{SETTINGS}.last-good")
-    edit(installed, MISTAKES[0])
-    agent = main_pid(installed, AGENT)
-
-    refused = way.install(installed, LATER)
-    assert refused.status != 0
-    assert f"would refuse its settings: {SETTINGS}, line 7: " in refused.err
-    assert (installed.run_ok("readlink", "/opt/wesher/current"), main_pid(installed, AGENT)) == (f"{NOW}-1\n", agent)
-
-    edit(installed, RULES)
-    assert way.install(installed, LATER).status == 0
-    assert main_pid(installed, AGENT) not in (0, agent)
 
 
 def test_a_new_mesh_gets_a_narrow_net_that_lasts(factory: MachineFactory, machine: Machine) -> None:

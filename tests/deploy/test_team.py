@@ -26,7 +26,7 @@ from nacl.public import PrivateKey
 
 from tests.deploy.machine import MachineFactory, Result
 from tests.deploy.mesh import status
-from tests.deploy.releases import NOW, OLDEST, RUN, Layers, Way
+from tests.deploy.releases import EARLIER, NOW, RUN, Layers, Way
 from tests.deploy.test_owner import Site, open_sites
 from tests.lab import Node, bound, pages, until
 from tests.lab.datagrams import open_socket, stream_datagrams
@@ -173,7 +173,7 @@ def open_mixed_team(
     with open_sites(factory, releases, lambda _: installed) as make_site:
         site = make_site(current, earlier)
         for name in earlier:
-            assert RUN.install(site.servers[name], OLDEST).status == 0
+            assert RUN.install(site.servers[name], EARLIER).status == 0
         site.start_mesh(*site.servers)
 
         team = Team(site)

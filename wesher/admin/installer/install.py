@@ -12,7 +12,6 @@ from typing import Final
 
 from wesher.admin.installer import layout, location, selinux, services
 from wesher.admin.installer.accounts import create_users
-from wesher.admin.installer.health import describe_overlaps, vouch_for_neighbours
 from wesher.admin.installer.take_over import run_take_over
 from wesher.common.config.options import GUESTS_FILE
 from wesher.common.host.files import prepare_file, read_text, umask
@@ -63,8 +62,6 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
             _renew_one_shot_services()
             if take_over or not has_go_wesher:
                 _provide_wireguard(start=not has_go_wesher)
-            for overlap in describe_overlaps():
-                warn(overlap)
 
         if not is_packaged:
             layout.remove_old_releases()
@@ -87,7 +84,6 @@ def install_on_trial(release: str) -> None:
     _load_system_files()
     if failed := services.restart(list(outdated)):
         raise UserError(f"{failed[0]} failed to start; see: sudo journalctl -u {failed[0]}")
-    vouch_for_neighbours()
     _renew_one_shot_services()
 
 
@@ -125,7 +121,7 @@ def _check_location(release: str, *, is_packaged: bool) -> None:
 
 
 def _check_for_obstacles(release: str) -> None:
-    """Raise UserError if upgrading to `release` would stop this node, or cut off a network behind it."""
+    """Raise UserError if the installed release is too old, or if `release` would close a subnet without consent."""
     done = run_program("sh", f"{release}/obstacles.sh")
     if done.returncode != 0:
         raise UserError(f"{done.stderr.strip().removeprefix('wesher: error: ')}; nothing was changed")

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass
 from typing import Final
 
 from wesher.admin.installer import layout, progress, release_file, selinux, services
-from wesher.admin.installer.health import describe_overlaps, take_baselines
+from wesher.admin.installer.health import take_baselines
 from wesher.admin.installer.progress import Answer, Stage
 from wesher.admin.settings.baseline import Baseline, await_recovery
 from wesher.common.host.files import read_text, sync_directory, umask, write_file
@@ -239,7 +239,7 @@ def finish() -> None:
         with layout.lock():
             layout.remove_old_releases()
         stage = Stage.DONE
-        remark = "\n".join(describe_overlaps())
+        remark = ""
         if not services.list_agents():
             remark = "no wesher service is running, so nothing was tested"
     except (UserError, OSError) as error:

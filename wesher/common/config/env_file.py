@@ -8,8 +8,7 @@ systemd never rejects a line (src/basic/env-file.c). It skips `export NAME=VALUE
 before it, and lets an open quote swallow the lines below. One byte that isn't UTF-8 in a value voids the whole file.
 Any of those can silently drop an access rule, so here they are mistakes, as is whatever a shell would expand or run.
 
-A file may hold the cluster key, so no mistake quotes a value. The packages run this module before they unpack anything
-(dist/release/check-settings.py), so it may only import the standard library.
+A file may hold the cluster key, so no mistake quotes a value.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import re
-import subprocess
-import sys
 from collections.abc import Callable
 from glob import glob
 from pathlib import Path
@@ -15,9 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.lab.ci import skip_but_in_ci
-from wesher.common.config import env_file
 from wesher.common.config.env_file import parse_env_file
-from wesher.common.service.instance import OPTIONS_BY_VARIABLE, BadSettingsFile, check_env_text, read_variables
+from wesher.common.service.instance import BadSettingsFile, check_env_text, read_variables
 
 CHECKOUT = Path(__file__).parents[4]
 KEY = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2U="
@@ -119,22 +116,6 @@ def test_the_shipped_file_has_no_mistake() -> None:
     text = (CHECKOUT / "dist/systemd/default").read_text()
     check_env_text("file", text)
     assert read_variables(text) == {}
-
-
-def test_the_packages_check_needs_nothing_of_wesher_but_the_parser(tmp_path: Path) -> None:
-    """dist/build.sh puts it together in the same way. -S leaves only the standard library."""
-    check = (CHECKOUT / "dist/release/check-settings.py").read_text()
-    script = Path(env_file.__file__).read_text() + check.replace("@VARIABLES@", " ".join(OPTIONS_BY_VARIABLE))
-    (tmp_path / "good").write_text("WESHER_MTU=1300\n")
-    (tmp_path / "bad").write_text("\nWESHER_ALOW=web\n")
-
-    def run(*names: str) -> tuple[int, str]:
-        command = [sys.executable, "-IS", "-", *names]
-        done = subprocess.run(command, input=script, cwd=tmp_path, capture_output=True, text=True, check=False)
-        return done.returncode, done.stdout
-
-    assert run("good", "missing") == (0, "")
-    assert run("good", "bad") == (3, "bad, line 2: there is no setting WESHER_ALOW; did you mean WESHER_ALLOW?")
 
 
 @pytest.fixture(scope="module")
