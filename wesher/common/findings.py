@@ -10,7 +10,7 @@ from enum import IntEnum, auto
 from typing import Final, Literal
 
 from wesher.common.wording.advice import adapt_commands
-from wesher.common.wording.faults import Diagnosis
+from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Colour, Name
 
 
@@ -32,6 +32,7 @@ class Finding:
     subjects     the nodes that it is about
     fix          what to do, unless the `text` already says so
     fault        the entry in the table of faults from which `text` and `fix` come, if any
+    cause        the fault behind that one, if a closer look has found it. The `text` then gives both
     is_quoted    whether a node has chosen `text` and `fix`, so that they must be shown as that node's words
     """
 
@@ -42,7 +43,14 @@ class Finding:
     subjects: tuple[Name, ...] = ()
     fix: str = ""
     fault: Diagnosis | None = None
+    cause: Diagnosis | None = None
     is_quoted: bool = False
+
+    def is_of(self, *faults: Fault) -> bool:
+        return self.fault is not None and self.fault.fault in faults
+
+    def is_caused_by(self, *faults: Fault) -> bool:
+        return self.cause is not None and self.cause.fault in faults
 
 
 def ok(text: str) -> Finding:
@@ -60,6 +68,16 @@ def warning(text: str) -> Finding:
 
 def problem(text: str) -> Finding:
     return Finding(Severity.PROBLEM, text)
+
+
+def warning_from(fault: Diagnosis) -> Finding:
+    """Return a warning whose text includes the fault's fix."""
+    return Finding(Severity.WARNING, str(fault), fault=fault)
+
+
+def problem_from(fault: Diagnosis) -> Finding:
+    """Return a problem whose text includes the fault's fix."""
+    return Finding(Severity.PROBLEM, str(fault), fault=fault)
 
 
 def broken(fault: Diagnosis, prefix: str = "") -> Finding:

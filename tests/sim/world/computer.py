@@ -79,7 +79,7 @@ class Computer(SimulatedMachine):
     def check_status(self) -> list[str]:
         """Return what `wesher status --check` would report before it tests the tunnels."""
         status = parse_json(json.dumps(self._read_status()).encode(), NodeStatus)
-        return [found.explain() for found in find_faults(status)]
+        return [found.explain().text for found in find_faults(status)]
 
     def read_peer(self, other: Computer) -> dict[str, Any]:
         """Return what `wesher status --json` says about `other`."""

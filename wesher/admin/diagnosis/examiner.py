@@ -36,7 +36,7 @@ from wesher.admin.diagnosis.remedies import complete_remedies
 from wesher.admin.diagnosis.steps import LocalTests, TunnelFacts, examine, find_cause, is_ignoring
 from wesher.common.config.options import Contact, parse_join
 from wesher.common.config.ports import ALL_TRAFFIC, Ports
-from wesher.common.findings import Finding, Severity, broken, ok
+from wesher.common.findings import Finding, Severity, broken, ok, problem, problem_from
 from wesher.common.host.addresses import find_source_address
 from wesher.common.host.files import identify_file
 from wesher.common.host.release import is_in_container
@@ -73,24 +73,20 @@ class TunnelExaminer:
     def __init__(self, daemon: Daemon, status: NodeStatus | None = None) -> None:
         self._daemon = daemon
         self._status = complete_remedies(status or daemon.get(NodeStatus), daemon)
-        self._proofs: Mapping[Name, Proof] = {}  # from `explain_status`, so that no tunnel is tested twice
+        self._proofs: Mapping[Name, Proof] = {}  # from `check_tunnels`, so that no tunnel is tested twice
         self.own_name = self._status.node.name
-        self.subjects: dict[str, tuple[Name, ...]] = {}  # the peers that each line of `explain_status` is about
-        self.unreached: tuple[Name, ...] | None = None  # None until `explain_status` has tested the tunnels
+        self.unreached: tuple[Name, ...] | None = None  # None until `check_tunnels` has tested the tunnels
 
-    def explain_status(self) -> list[str]:
-        """Test the tunnels, and return the lines of `status --check`: one per fault in the status and per broken
-        tunnel, with the cause that `wesher why` would find.
-
-        This also sets `self.subjects`, which maps each line to the peers that it is about.
-        """
+    def check_tunnels(self) -> list[Finding]:
+        """Test the tunnels, and return a problem for each fault in the status and each broken tunnel, with the cause
+        that `wesher why` would find."""
         if find_admission_fault(self._status):  # the other nodes ignore this one, so it has no tunnels to examine
-            return [str(problem) for problem in self._status.problems]
+            return [problem_from(fault) for fault in self._status.problems]
         if any(find_faults(self._status)):  # give brief faults time to pass
             pause(HEALING_S)
             self._refresh_status()
 
-        errors = []
+        findings = []
         tunnel_faults = list(self._find_diverting_rules())
         try:
             self._proofs = prove_tunnels(list_expected_tunnels(self._status).values(), self._daemon)
@@ -100,46 +96,43 @@ class TunnelExaminer:
                 tunnel_faults += find_broken_tunnels(self._status, self._proofs, port, self._explain_opening_ports())
             self.unreached = list_unreached(self._status, self._proofs)
         except CommandError as error:
-            errors.append(str(error))
+            findings.append(problem(str(error)))
 
         faults = [*find_faults(self._status), *tunnel_faults]
-        peers_by_line = self._explain_faults(faults, has_broken_tunnels=bool(tunnel_faults))
+        findings += self._explain_faults(faults, has_broken_tunnels=bool(tunnel_faults))
 
         # A tunnel that works, but runs over TCP, may be hiding a closed UDP port.
         working_names = {name for name, proof in self._proofs.items() if proof.works}
         tcp_peers = [peer for peer in list_tcp_peers(self._status) if peer.name in working_names]
         udp_fault = self._find_udp_fault(tcp_peers)
         if udp_fault:
-            peers_by_line[str(udp_fault)] = tuple(peer.name for peer in tcp_peers)
+            findings.append(replace(problem_from(udp_fault), subjects=tuple(peer.name for peer in tcp_peers)))
+        return findings
 
-        self.subjects = peers_by_line
-        return errors + list(peers_by_line)
+    def _explain_faults(self, faults: Sequence[StatusFault], *, has_broken_tunnels: bool) -> list[Finding]:
+        """Return a problem for each distinct fault.
 
-    def _explain_faults(
-        self, findings: Sequence[StatusFault], *, has_broken_tunnels: bool
-    ) -> dict[str, tuple[Name, ...]]:
-        """Return a line of output for each finding, mapped to the peers that it is about.
-
-        The tunnels to the first few nodes that the findings name are examined, so that their lines can give a cause. A
-        finding gets no line if the agent has only guessed it from missed pings, and our tests explain or disprove it.
+        The tunnels to the first few nodes that the faults name are examined, so that their problems can give a cause. A
+        fault is left out if the agent has only guessed it from missed pings, and our tests explain or disprove it.
         """
-        distinct_names = dict.fromkeys(finding.examined for finding in findings if finding.examined is not None)
+        distinct_names = dict.fromkeys(fault.examined for fault in faults if fault.examined is not None)
         names = list(distinct_names)[:MAX_EXAMINED_PEERS]
         with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
             results = pool.map(self._examine_tunnel_or_skip, names)
             steps_by_name = dict(zip(names, results, strict=True))
 
-        peers_by_line = {}
-        for finding in findings:
+        findings = []
+        for fault in faults:
             steps: Mapping[str, Finding] = {}
-            if finding.examined in steps_by_name:
-                steps = steps_by_name[finding.examined]
+            if fault.examined in steps_by_name:
+                steps = steps_by_name[fault.examined]
+            if _is_superseded_by_tests(fault.fault.fault, steps, has_broken_tunnels=has_broken_tunnels):
+                continue
 
-            kind = finding.fault.fault
-            if not _is_superseded_by_tests(kind, steps, has_broken_tunnels=has_broken_tunnels):
-                line = finding.explain(find_cause(steps))
-                peers_by_line[line] = finding.peers
-        return peers_by_line
+            finding = fault.explain(find_cause(steps))
+            if finding not in findings:  # several of the agent's problems can follow from one failure
+                findings.append(finding)
+        return findings
 
     def find_closed_ports(self) -> Diagnosis | None:
         """Return the fault if other nodes take this one for public, but its own firewall keeps them out."""
@@ -168,7 +161,7 @@ class TunnelExaminer:
         return reporting_end.tunnel
 
     def list_mute_peers(self) -> list[Name]:
-        """Return the peers for which `explain_status` has only seen WireGuard's counters move."""
+        """Return the peers for which `check_tunnels` has only seen WireGuard's counters move."""
         return [name for name, proof in self._proofs.items() if proof.is_mute]
 
     def _find_udp_fault(self, tcp_peers: Sequence[ListedPeer]) -> Diagnosis | None:
@@ -289,7 +282,7 @@ class TunnelExaminer:
         # The agent won't pick a relay whose tunnel is down, so guess the one that two nodes behind NAT could use.
         relay = facts.relay
         needs_relay = facts.is_hidden(facts.near) and facts.is_hidden(facts.far)
-        is_relay_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)
+        is_relay_missing = any(reported.fault is Fault.NO_RELAY for reported in self._status.problems)
         if relay is None and needs_relay and not is_relay_missing:
             relay = find_live_public_peer(self._status)
         if follows_relay and relay is not None and relay != far:
@@ -398,9 +391,9 @@ class TunnelExaminer:
                 ping_ban = describe_ping_ban()
 
         fitting_mtu = None  # what the agent recommends, if it has found paths that are too narrow
-        for problem in self._status.problems:
-            if problem.fault is Fault.NO_WIDE_PATH:
-                fitting_mtu = int(str(problem.values["number"]))
+        for reported in self._status.problems:
+            if reported.fault is Fault.NO_WIDE_PATH:
+                fitting_mtu = int(str(reported.values["number"]))
 
         # A container may not share the hosts file to which the helper writes.
         written_file = self._daemon.settings.find("hosts-file-id") if is_in_container() else None
@@ -419,7 +412,7 @@ class TunnelExaminer:
         )
 
     def _prove_tunnel(self, peer: ListedPeer) -> Proof:
-        """Test whether the tunnel to `peer` works, unless `explain_status` has already done so."""
+        """Test whether the tunnel to `peer` works, unless `check_tunnels` has already done so."""
         if peer.name in self._proofs:
             return self._proofs[peer.name]
         return prove_tunnels([peer], self._daemon)[peer.name]

@@ -15,6 +15,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from wesher.admin.control.answers import ListedPeer, NodeStatus, OwnNode
+from wesher.common.findings import Finding, Severity
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault, NameList
 from wesher.common.wording.text import Name, abbreviate_list, format_duration
@@ -75,15 +76,15 @@ _REFUSALS: Final = (Fault.OTHER_KEY, Fault.NOT_ACCEPTED, Fault.ADDRESS_LOST)
 
 
 class StatusFault(NamedTuple):
-    """A line of `status --check`.
+    """A fault in the daemon's status or in a tunnel, before its cause has been looked for.
 
-    subject     text to print in front of the fault
+    prefix      text to print in front of the fault
     examined    a node whose tunnel may reveal the cause if it is examined
     about       the peers that the fault concerns, where that isn't just the examined one
     """
 
     fault: Diagnosis
-    subject: str = ""
+    prefix: str = ""
     examined: Name | None = None
     about: Sequence[Name] | None = None
 
@@ -94,11 +95,14 @@ class StatusFault(NamedTuple):
             return tuple(self.about)
         return () if self.examined is None else (self.examined,)
 
-    def explain(self, cause: Diagnosis | None = None) -> str:
-        """Return the line, with the `cause` that examining the tunnel has found, if any."""
+    def explain(self, cause: Diagnosis | None = None) -> Finding:
+        """Return the problem, with the `cause` that examining the tunnel has found, if any."""
+        return Finding(Severity.PROBLEM, self._word(cause), subjects=self.peers, fault=self.fault, cause=cause)
+
+    def _word(self, cause: Diagnosis | None) -> str:
         if cause is None:
             # The fault may be an Explanation, which would print without its fix.
-            return f"{self.subject}{Diagnosis(*self.fault)}"
+            return f"{self.prefix}{Diagnosis(*self.fault)}"
 
         remedy = cause.remedy
         is_fully_explained = self.fault.fault is Fault.HIDDEN_FAILED_TOGETHER and cause.fault is Fault.FIREWALL_CLOSED
@@ -126,10 +130,10 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
 
     # A renamed node's former name looks like a failed peer. Collect such names, so as not to report them as failures.
     former_names: set[Name] = set()
-    for finding in _find_shared_addresses(status):
-        yield finding
-        if finding.fault.fault is Fault.RENAMED:
-            former_names.update(finding.peers)
+    for shared in _find_shared_addresses(status):
+        yield shared
+        if shared.fault.fault is Fault.RENAMED:
+            former_names.update(shared.peers)
 
     for group in _group_by_failure_time(_list_unexplained_failures(status, former_names)):
         yield _describe_failure(group)

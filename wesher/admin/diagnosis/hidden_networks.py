@@ -9,17 +9,18 @@ from typing import NamedTuple
 
 from wesher.admin.control.answers import NodeStatus
 from wesher.common.wording.advice import adapt_commands
+from wesher.common.wording.faults import Diagnosis
 from wesher.common.wording.text import Name
 from wesher.launcher.wireguard.local_use import list_accepted_subnets
 from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps, find_users_route
 
 
 class Overlaps(NamedTuple):
-    """The texts of the overlaps. The `causes` may be why a subnet doesn't work: a network that lets nothing out until
-    you have opened its login page looks just like a gateway that is down."""
+    """The overlaps with accepted subnets. The `causes` may be why a subnet doesn't work: a network that lets nothing
+    out until you have opened its login page looks just like a gateway that is down."""
 
-    causes: list[str]
-    others: list[str]
+    causes: list[Diagnosis]
+    others: list[Diagnosis]
 
 
 def review_overlaps(status: NodeStatus, blamed: Collection[Name]) -> Overlaps:
@@ -32,9 +33,9 @@ def review_overlaps(status: NodeStatus, blamed: Collection[Name]) -> Overlaps:
     overlaps = Overlaps([], [])
     for overlap in find_overlaps(SubnetSettings.of_helper(str(status.node.interface))):
         if overlap.values["address"] in failing:
-            overlaps.causes.append(str(overlap))
+            overlaps.causes.append(overlap)
         else:
-            overlaps.others.append(str(overlap))
+            overlaps.others.append(overlap)
     return overlaps
 
 

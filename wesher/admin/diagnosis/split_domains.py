@@ -3,8 +3,8 @@
     resolver   the subnet's resolver knows the name. The command asks it itself, through the tunnel
     split DNS  programs on this host get the same answer, and ask nobody else
 
-Only root can count on D-Bus, so `inspect_split_dns` comes before the first query to the agent. Responses come from the
-network, so the resolvers are only asked after it, once root has been dropped.
+Only root can count on D-Bus, so `inspect_split_dns` needs root. Responses come from the network, so the resolvers are
+only asked once root has been dropped.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import secrets
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, NamedTuple
@@ -29,8 +29,9 @@ from wesher.admin.diagnosis.targets import examine_subnet_route
 from wesher.admin.guests.listing import read_guests_file
 from wesher.common.config.names import SplitDomain, find_split_domain
 from wesher.common.config.options import DNS_PORT
+from wesher.common.config.settings import Settings
 from wesher.common.dns.files import Resolver, find_own_line
-from wesher.common.findings import Finding, Severity, broken, ok, unknown
+from wesher.common.findings import Finding, broken, ok, problem_from, unknown, warning_from
 from wesher.common.host.files import read_text
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
@@ -62,7 +63,7 @@ class SplitDns(NamedTuple):
 
 def inspect_split_dns(daemon: Daemon, target: str = "") -> SplitDns:
     """Compare systemd-resolved with the helper's settings, unless a HOST[:PORT] `target` is in no split domain."""
-    settings = daemon.settings.recall_all().with_values({"routes": daemon.settings.recall("own-subnets") or ""})
+    settings = _recall_settings(daemon)
     if target and find_split_domain(settings.split_dns, _extract_name(target)) is None:
         return SplitDns()
 
@@ -81,26 +82,36 @@ def inspect_split_dns(daemon: Daemon, target: str = "") -> SplitDns:
                 domains, instance, daemon.interface
             )
         except UserError as error:
-            fault = Fault.RESOLVED_UNREACHABLE(domains=listed, reason=error)
+            fault = Fault.RESOLVED_UNREACHABLE(domains=listed, reason=str(error))
 
     lacks_means = fault is not None and fault.fault in (Fault.NO_RESOLVED, Fault.DOMAINS_NEED_SERVICE)
     return SplitDns(domains, unrouted, fault, is_for_guests=lacks_means and bool(read_guests_file()))
 
 
-def check_split_dns(split_dns: SplitDns, examiner: TunnelExaminer, status: NodeStatus) -> list[Finding]:
-    """Return the findings for `status --check`. A subnet without a gateway is left to the check of that."""
-    findings = []
-    if split_dns.fault is not None:
-        severity = Severity.WARNING if split_dns.is_for_guests else Severity.PROBLEM
-        findings.append(Finding(severity, str(split_dns.fault)))
+def _recall_settings(daemon: Daemon) -> Settings:
+    return daemon.settings.recall_all().with_values({"routes": daemon.settings.recall("own-subnets") or ""})
 
-    if split_dns.tunnelled and not is_confined(os.geteuid()):
-        domain, resolvers = split_dns.tunnelled[0]  # all domains have the same resolvers
-        served_subnets = [accepted.subnet for accepted in status.subnets if accepted.gateway is not None]
-        routed = [address for address in resolvers if covers(served_subnets, address)]
-        if routed and not examiner.unreached and _ask(status, routed, domain, version=4) is None:
-            findings.append(Finding(Severity.PROBLEM, str(_explain_silence(examiner, status, routed[0]))))
-    return findings
+
+def check_split_dns(daemon: Daemon) -> Iterator[Finding]:
+    """Yield a finding if this host's own queries ignore --split-dns."""
+    split_dns = inspect_split_dns(daemon)
+    if split_dns.fault is not None:
+        yield warning_from(split_dns.fault) if split_dns.is_for_guests else problem_from(split_dns.fault)
+
+
+def find_silent_resolver(daemon: Daemon, examiner: TunnelExaminer, status: NodeStatus) -> Diagnosis | None:
+    """Return a fault if no resolver responds. A subnet without a gateway, or a broken tunnel, is left to the check of
+    that."""
+    tunnelled = select_tunnelled(_recall_settings(daemon))
+    if not tunnelled or is_confined(os.geteuid()):
+        return None
+
+    domain, resolvers = tunnelled[0]  # all domains have the same resolvers
+    served_subnets = [accepted.subnet for accepted in status.subnets if accepted.gateway is not None]
+    routed = [address for address in resolvers if covers(served_subnets, address)]
+    if routed and not examiner.unreached and _ask(status, routed, domain, version=4) is None:
+        return _explain_silence(examiner, status, routed[0])
+    return None
 
 
 def examine_split_name(split_dns: SplitDns, daemon: Daemon, status: NodeStatus, target: str) -> dict[str, Finding]:

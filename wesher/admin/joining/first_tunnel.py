@@ -69,9 +69,9 @@ def await_first_tunnel(service: InstalledService, wait_s: float, note: Callable[
 def _explain_missing_tunnel(service: InstalledService) -> list[str]:
     """Return the faults in the daemon's status or, failing that, the first one in the tunnel to the first live peer."""
     examiner = TunnelExaminer(service.daemon)
-    faults = examiner.explain_status()
-    if faults:
-        return faults
+    findings = examiner.check_tunnels()
+    if findings:
+        return [finding.text for finding in findings]
 
     live_peers = _list_live_peers(service)
     if not live_peers:

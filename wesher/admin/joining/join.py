@@ -355,7 +355,7 @@ def _review_firewall(candidate: _Candidate) -> Iterator[str]:
     ):
         yield finding.text
     if policy.is_filtering:  # gossip needs its port even with allow=none, for which `judge` reports no closed ports
-        yield from ingress.find_closed_gossip(cluster_port)
+        yield from map(str, ingress.find_closed_gossip(cluster_port))
 
     # Suppose that the user has logged in with `ssh NAME` from another node. After the join, that node resolves NAME to
     # this host's overlay address. The next login then arrives through a tunnel, and the firewall drops it. A

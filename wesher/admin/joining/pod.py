@@ -131,8 +131,8 @@ def admit_pod(invitation: Invitation, environment: Mapping[str, str]) -> NodeSta
     if not is_signed:  # the node is running, so the cause is that the helper's settings don't fit this token
         raise CommandError("the node runs with the settings of another token; delete the pod")
     if not any(tunnels_work):
-        for line in TunnelExaminer(pod.daemon).explain_status():
-            warn(line)
+        for finding in TunnelExaminer(pod.daemon).check_tunnels():
+            warn(finding.text)
         raise CommandError("no node has responded through its tunnel yet, so the application has to wait")
     return status
 

@@ -20,7 +20,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 from wesher.common.config.options import parse_interface
 from wesher.common.config.ports import ALL_TRAFFIC, Ports
-from wesher.common.findings import Finding, Severity, problem, warning
+from wesher.common.findings import Finding, Severity, problem_from, warning_from
 from wesher.common.firewalls.foreign_rules import EVERY_PORT
 from wesher.common.parsing.fields import Subnet, make_pattern_validator
 from wesher.common.policy.grants import Grant
@@ -144,17 +144,17 @@ class Ingress:
         is_in_force    whether the node already enforces `policy`; if not, no fix suggests relying on it
         """
         if self.drops_replies:
-            yield problem(str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version)))
+            yield problem_from(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
 
         wanted = Policy.granting([*policy.grants, *asserted])
         if not wanted.exposed_ports:  # no node is meant to reach this host
             return
         if not self.is_readable:
-            yield warning(str(Fault.INGRESS_UNKNOWN()))
+            yield warning_from(Fault.INGRESS_UNKNOWN())
 
         in_force = policy if is_in_force else Policy()
         for diagnosis in self.find_closed_to_guests(in_force):
-            yield warning(str(diagnosis))
+            yield warning_from(diagnosis)
 
         for firewall in self.firewalls:
             values = {"firewall": firewall.name, "open_ingress": self.explain_opening(firewall, in_force)}
@@ -166,10 +166,10 @@ class Ingress:
                 unless = ""
                 if has_owner and not is_gateway:
                     unless = "if that is intended, give it the setting allow=none; otherwise, "
-                severity = Severity.WARNING if is_gateway else Severity.PROBLEM
-                yield Finding(severity, str(Fault.INGRESS_CLOSED(unless=unless, **values)))
+                closed = Fault.INGRESS_CLOSED(unless=unless, **values)
+                yield warning_from(closed) if is_gateway else problem_from(closed)
             elif closed_named_ports:
-                yield warning(str(Fault.ALLOWED_PORT_CLOSED(ports=_describe(closed_named_ports), **values)))
+                yield warning_from(Fault.ALLOWED_PORT_CLOSED(ports=_describe(closed_named_ports), **values))
             elif firewall.drops_most_tcp_ports and wanted.exposed_ports == ALL_TRAFFIC:
                 ports = f"TCP {_describe(Ports.of(open_tcp_ports))}" if open_tcp_ports else "some UDP ports"
                 yield Finding(Severity.NOTE, str(Fault.INGRESS_LIMITED(ports=ports, **values)))
@@ -184,12 +184,12 @@ class Ingress:
                 open_ingress=self.explain_opening(firewall, policy),
             )
 
-    def find_closed_gossip(self, cluster_port: int) -> Iterator[str]:
-        """Yield a warning for each firewall that closes the cluster port to the tunnels. A node behind NAT needs that
+    def find_closed_gossip(self, cluster_port: int) -> Iterator[Diagnosis]:
+        """Yield a fault for each firewall that closes the cluster port to the tunnels. A node behind NAT needs that
         port, whatever its access rules are."""
         for firewall in self.list_dropping(cluster_port):
             command = self._fill_in(_WORDINGS[firewall.manager].open_port, firewall, cluster_port)
-            yield str(Fault.GOSSIP_INGRESS_CLOSED(firewall=firewall.name, port=cluster_port, command=command))
+            yield Fault.GOSSIP_INGRESS_CLOSED(firewall=firewall.name, port=cluster_port, command=command)
 
     def list_dropping(self, tcp_port: int) -> list[Firewall]:
         """Return the firewalls that certainly drop the nodes' connections to this port."""

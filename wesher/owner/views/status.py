@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Final
 
+from wesher.common.findings import Finding, problem, warning
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Member
 from wesher.common.wording.text import Colour, Span, abbreviate_list
@@ -23,6 +24,7 @@ from wesher.owner.fleet.drift import find_deviations
 from wesher.owner.fleet.endpoints import Result, name_guests
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.guests import find_expiry_problem
+from wesher.owner.fleet.health import drop_repetitions, is_only_about, list_problems, list_warnings, name_subjects
 from wesher.owner.fleet.members import Verdict
 from wesher.owner.views.guests import GUEST_HEADINGS, GuestReport, describe_lingering_guests, list_dependent_guests
 from wesher.owner.views.members import describe_members, members_to_json
@@ -45,8 +47,14 @@ class NodeReport:
     rules: int | None = None
     wide_open: bool | None = None
     drift: Sequence[str] | None = None
-    problems: Sequence[str] = ()
-    warnings: Sequence[str] = ()
+    problems: Sequence[Finding] = ()
+    warnings: Sequence[Finding] = ()
+
+    def to_json(self) -> dict[str, object]:
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
+        values["problems"] = [finding.text for finding in self.problems]
+        values["warnings"] = [finding.text for finding in self.warnings]
+        return values
 
     @property
     def row(self) -> tuple[object, ...]:
@@ -83,7 +91,7 @@ def report_nodes(fleet: Fleet) -> list[NodeReport]:
     reports = []
     for name in fleet.chosen:
         if name in fleet.failures:
-            report = NodeReport(name, "no answer", problems=fleet.failures[name])
+            report = NodeReport(name, "no answer", problems=[problem(line) for line in fleet.failures[name]])
         elif name in fleet.health:  # only a running node reports its health
             report = _report_running(fleet, name, expected_owners)
         else:
@@ -108,15 +116,15 @@ def _report_running(fleet: Fleet, name: str, expected_owners: Collection[bytes])
 
     problems = []
     if has_other_owners and not inventory.owners:  # if the file has owners, `find_deviations` reports this
-        problems.append("its owners differ from those of most nodes")
+        problems.append(problem("its owners differ from those of most nodes"))
     if name in fleet.old_gateways:
-        problems.append(fleet.old_gateways[name])
-    problems += health.problems[: terminal.MAX_REMARKS]
+        problems.append(problem(fleet.old_gateways[name]))
+    problems += list_problems(health, terminal.MAX_REMARKS)
     if name in inventory.guest_nets:
         if expiry_problem := find_expiry_problem(inventory, facts):
-            problems.append(expiry_problem)
+            problems.append(problem(expiry_problem))
         if retired_key_problem := find_retired_key(inventory, name, fleet.facts, fleet.guest_history):
-            problems.append(retired_key_problem)
+            problems.append(problem(retired_key_problem))
 
     if has_other_owners:
         state = "other owners"
@@ -140,7 +148,7 @@ def _report_running(fleet: Fleet, name: str, expected_owners: Collection[bytes])
         wide_open=policy.is_wide_open,
         drift=[*list_drift(fleet.file, facts, fleet.now), *find_deviations(inventory, name, node)],
         problems=problems,
-        warnings=health.warnings[: terminal.MAX_REMARKS],
+        warnings=list_warnings(health, terminal.MAX_REMARKS),
     )
 
 
@@ -157,7 +165,7 @@ def _report_stopped(fleet: Fleet, name: str) -> NodeReport:
         state="failed" if has_failed else "left",
         version=facts.version,
         drift=list_drift(fleet.file, facts, fleet.now),
-        problems=["wesher is not running"],
+        problems=[problem("wesher is not running")],
     )
 
 
@@ -175,31 +183,14 @@ def report_members(fleet: Fleet) -> list[NodeReport]:
             version=member.version,
         )
         if member.name in missing_from_file:
-            problem = "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
-            report = replace(report, problems=[problem])
+            text = "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
+            report = replace(report, problems=[problem(text)])
         if state.name in fleet.old_gateways and not state.is_waived:
-            report = replace(report, problems=[*report.problems, fleet.old_gateways[state.name]])
+            report = replace(report, problems=[*report.problems, problem(fleet.old_gateways[state.name])])
         if state.silence is None:  # it has reported its rules
             report = replace(report, wide_open=state.verdict is Verdict.WIDE_OPEN, drift=state.drift)
         reports.append(report)
     return reports
-
-
-def find_subjects(fleet: Fleet, name: str) -> dict[str, set[str]]:
-    """Return which other nodes each of a node's problems is about, by the problem's text.
-
-    Callers use this to tell a node's own trouble from a symptom of another's. A problem that is about no other node is
-    left out.
-    """
-    health = fleet.health.get(name)
-    if health is None:
-        return {}
-
-    subjects = {}
-    for problem, peers in zip(health.problems[: terminal.MAX_REMARKS], health.subjects, strict=False):
-        if peers:
-            subjects[problem] = {peer.raw for peer in peers}
-    return subjects
 
 
 def blame_causes(fleet: Fleet, report: NodeReport) -> NodeReport:
@@ -207,25 +198,25 @@ def blame_causes(fleet: Fleet, report: NodeReport) -> NodeReport:
 
     That points the user to the nodes that need fixing. Any other report is returned unchanged.
     """
-    peers_by_problem = find_subjects(fleet, report.name)
-    has_local_problem = any(problem not in peers_by_problem for problem in report.problems)
+    has_local_problem = any(not finding.subjects for finding in report.problems)
     if report.state != "problem" or has_local_problem or report.name in fleet.firewalled:
         return report
 
     # One possible cause is that all the peers in question are down.
-    if all(peers <= fleet.down for peers in peers_by_problem.values()):
+    if all(is_only_about(finding, fleet.down) for finding in report.problems):
         return replace(report, state="affected")
 
     # The other is that each problem involves a firewalled peer. Such a peer blocks incoming traffic but can still send,
     # so the symptoms show up here. The problems are then replaced with a hint.
     culprits: set[str] = set()
-    for peers in peers_by_problem.values():
+    for finding in report.problems:
+        peers = name_subjects(finding)
         if peers.isdisjoint(fleet.firewalled):
             return report
         culprits |= peers & fleet.firewalled
 
     hint = f"its problems all involve {abbreviate_list(sorted(culprits))}, so fix the firewall there first"
-    return replace(report, state="affected", problems=[hint])
+    return replace(report, state="affected", problems=[problem(hint)])
 
 
 def add_guest_problems(fleet: Fleet, report: NodeReport) -> NodeReport:
@@ -234,9 +225,9 @@ def add_guest_problems(fleet: Fleet, report: NodeReport) -> NodeReport:
 
     The report of any other node is returned unchanged.
     """
-    if problem := describe_lingering_guests(fleet, report.name):
+    if lingering := describe_lingering_guests(fleet, report.name):
         state = "problem" if report.state in ("ok", "affected") else report.state
-        report = replace(report, state=state, problems=[problem, *report.problems])
+        report = replace(report, state=state, problems=[problem(lingering), *report.problems])
 
     check = fleet.endpoints.get(report.name)  # the result of a test handshake with the hub's guest-endpoint
     if check is None:
@@ -244,19 +235,19 @@ def add_guest_problems(fleet: Fleet, report: NodeReport) -> NodeReport:
 
     guests = name_guests(fleet.inventory, report.name)
     if report.name in fleet.down:
-        problem = (
+        text = (
             f"it is down, which cuts off {guests}; to replace it, see docs/guides/phones.md#when-the-hub-is-gone in "
             "wesher's source"
         )
-        return replace(report, problems=[problem, *report.problems])
+        return replace(report, problems=[problem(text), *report.problems])
     if report.state == "no answer":  # our login has failed, but it may still be serving its guests
-        return replace(report, problems=[*report.problems, f"if it is down, that cuts off {guests}"])
+        return replace(report, problems=[*report.problems, problem(f"if it is down, that cuts off {guests}")])
     if check.is_failure:
         # This problem is the hub's own, so it is no longer "ok", or merely "affected" by other nodes.
         state = "problem" if report.state in ("ok", "affected") else report.state
-        return replace(report, state=state, problems=[check.text, *report.problems])
+        return replace(report, state=state, problems=[problem(check.text), *report.problems])
     if check.result is Result.SILENT:  # only a warning, because this computer's network may be to blame
-        return replace(report, warnings=[check.text, *report.warnings])
+        return replace(report, warnings=[warning(check.text), *report.warnings])
     return report
 
 
@@ -269,7 +260,7 @@ def status_to_json(fleet: Fleet, reports: Sequence[NodeReport], guests: Sequence
         endpoints.append({"endpoint": str(endpoint), "via": name, "result": check.result, "text": check.text})
 
     return {
-        "nodes": [asdict(report) for report in reports],
+        "nodes": [report.to_json() for report in reports],
         "members": members_to_json(fleet.members),
         "guests": [guest._asdict() for guest in guests],
         "guest_endpoints": endpoints,
@@ -327,22 +318,13 @@ def show_problems(fleet: Fleet, reports: Sequence[NodeReport]) -> None:
     """Quote each node's problems and warnings, and warn of what `apply` can't fix.
 
     The firewalled nodes come first, because they cause problems on the others.
-
-    When a node is down, all the others complain about it in slightly different words. So we skip a problem if it is
-    only about nodes that are down, and an earlier node has already complained about each of them.
     """
-    reported_as_down: set[str] = set()
-    for report in sorted(reports, key=lambda report: report.name not in fleet.firewalled):
-        peers_by_problem = find_subjects(fleet, report.name)
-        new_problems = []
-        for problem in report.problems:
-            is_repetition = problem in peers_by_problem and peers_by_problem[problem] <= reported_as_down
-            if not is_repetition:
-                new_problems.append(problem)
-
-        terminal.quote(report.name, new_problems + [f"warning: {text}" for text in report.warnings])
-        for problem in new_problems:
-            reported_as_down |= peers_by_problem.get(problem, set()) & fleet.down
+    reports = sorted(reports, key=lambda report: report.name not in fleet.firewalled)
+    new_problems = drop_repetitions({report.name: report.problems for report in reports}, fleet.down)
+    for report in reports:
+        lines = [finding.text for finding in new_problems[report.name]]
+        lines += [f"warning: {finding.text}" for finding in report.warnings]
+        terminal.quote(report.name, lines)
 
     # `fleet.endpoints` has the result of a test handshake with each hub. A failed test is already in the hub's report.
     # That leaves the hubs without a report, and those that have answered our login but couldn't be tested.

@@ -98,17 +98,22 @@ def test_a_live_member_is_reported_exactly_if_its_tunnel_is_down(examine: Examin
     answer = status(peer(**other, state=state, since_s=1.0), peer(name="web", gossip_addr="192.0.2.3:7946"))
     answer = make_hidden(answer) if is_hidden else answer
     broken = examine(answer, Proof())
-    assert "desk" in "".join(broken.explain_status())
-    assert {*broken.unreached} == {*sum(broken.subjects.values(), ())} == {Name("desk"), Name("web")}
+    findings = broken.check_tunnels()
+    assert any("desk" in finding.text for finding in findings)
+    assert (
+        {*broken.unreached}
+        == {name for finding in findings for name in finding.subjects}
+        == {Name("desk"), Name("web")}
+    )
     working = examine(answer, Proof(1.0))
-    assert (working.unreached, working.explain_status(), working.unreached) == (None, [], ())
+    assert (working.unreached, working.check_tunnels(), working.unreached) == (None, [], ())
 
 
 @pytest.mark.parametrize("problem", ["CONTACT_MISSING 192.0.2.3", "CONTACT_MISSING web", "NO_PUBLIC_MEMBER"])
 def test_whatever_follows_from_a_dead_node_is_about_that_node(examine: Examine, problem: str) -> None:
     answer = status(peer(name="web", state="failed", gossip_addr="192.0.2.3:7946"), problems=(problem,))
     examiner = examine(make_hidden(answer), Proof())
-    assert {examiner.subjects[line] for line in examiner.explain_status()} == {(Name("web"),)}
+    assert {finding.subjects for finding in examiner.check_tunnels()} == {(Name("web"),)}
 
 
 def test_the_check_waits_for_a_dead_tunnel_only_once(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,11 +121,11 @@ def test_the_check_waits_for_a_dead_tunnel_only_once(examine: Examine, monkeypat
     examiner = examine(make_hidden(status(peer(name="web"), peer(**DESK, relay="web"))), Proof())
     prove = Mock(wraps=vars(tunnel_examiner)["prove_tunnels"])
     monkeypatch.setattr(tunnel_examiner, "prove_tunnels", prove)
-    assert (len(examiner.explain_status()), prove.call_count) == (2, 1)
+    assert (len(examiner.check_tunnels()), prove.call_count) == (2, 1)
 
 
 def test_a_node_that_is_reached_again_does_not_report_past_suspicions(examine: Examine) -> None:
-    assert examine(status(peer(), problems=("NOT_REACHED 192.0.2.1:7946",)), Proof(1.0)).explain_status() == []
+    assert examine(status(peer(), problems=("NOT_REACHED 192.0.2.1:7946",)), Proof(1.0)).check_tunnels() == []
 
 
 @pytest.mark.parametrize(
@@ -142,13 +147,13 @@ def test_plain_status_shows_a_dead_tunnel_to_a_live_hidden_member(other, is_show
 def test_a_silent_tunnel_is_not_blamed_on_a_firewall_before_the_ports_are_compared(examine: Examine, is_hidden, proof):
     """A node only knows its own WireGuard port."""
     answer = status(peer(name="web"))
-    (line,) = examine(make_hidden(answer) if is_hidden else answer, proof).explain_status()
-    assert line.index("the same port on both nodes") < line.index("open ")
+    (finding,) = examine(make_hidden(answer) if is_hidden else answer, proof).check_tunnels()
+    assert finding.text.index("the same port on both nodes") < finding.text.index("open ")
 
 
 @pytest.mark.parametrize("others", [(), (peer(name="db", gossip_addr="52.0.0.3:7946", endpoint="52.0.0.3"),)])
 def test_a_tunnel_over_tcp_comes_with_the_time_by_which_udp_is_tried_again(examine: Examine, others) -> None:
     """Its cause may have been fixed since the last attempt."""
     answer = make_hidden(status(peer(name="web", path_reason="over_tcp"), *others))
-    (line,) = examine(answer, Proof(1.0)).explain_status()
-    assert f"within {MAX_RETRY_DELAY_S / 60:.0f} minutes" in line
+    (finding,) = examine(answer, Proof(1.0)).check_tunnels()
+    assert f"within {MAX_RETRY_DELAY_S / 60:.0f} minutes" in finding.text

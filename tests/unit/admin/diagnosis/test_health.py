@@ -32,7 +32,7 @@ def test_an_ignored_node_is_not_reported_as_failed():
 
 def find_degraded(answer: dict[str, Any]) -> list[str]:
     """Return the findings about an answer of the daemon."""
-    return [fault.explain() for fault in health.find_faults(read(NodeStatus, answer))]
+    return [fault.explain().text for fault in health.find_faults(read(NodeStatus, answer))]
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
 
     def find(answer: NodeStatus) -> list[str]:
         proofs = {peer.name: Proof(None, True, False) for peer in answer.peers}
-        return [fault.explain() for fault in health.find_broken_tunnels(answer, proofs, 51820, "open it")]
+        return [fault.explain().text for fault in health.find_broken_tunnels(answer, proofs, 51820, "open it")]
 
     assert find(at_public) == [str(Fault.HIDDEN_ALL_SILENT(names="desk", name=Name("node-a"), open_ports="open it"))]
     assert find(at_hidden) == [
@@ -201,7 +201,7 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
 def test_a_hidden_member_that_gets_through_shows_that_the_port_is_open():
     answer = read(NodeStatus, status(peer(**DESK), peer(**LAPTOP)))
     (found,) = health.find_broken_tunnels(answer, {Name("desk"): Proof(1.0), Name("laptop"): Proof()}, 51820, "open it")
-    assert found.explain().endswith(
+    assert found.explain().text.endswith(
         "although other nodes behind NAT are getting through; run this on the remote node: sudo wesher why node-a"
     )
 
@@ -220,7 +220,7 @@ def test_the_end_that_gets_no_packets_is_named():
         "h": Proof(None, False, None, Fault.PEER_TOO_MANY()),
     }
     named = {Name(name): proof for name, proof in proofs.items()}
-    found = [fault.explain() for fault in health.find_broken_tunnels(answer, named, 51820, "open it")]
+    found = [fault.explain().text for fault in health.find_broken_tunnels(answer, named, 51820, "open it")]
     assert found == [
         "h reports: no tunnel to node-a: more nodes than --max-peers allows; choose a higher NUMBER, then restart "
         "wesher with --max-peers NUMBER",

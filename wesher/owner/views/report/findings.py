@@ -15,6 +15,7 @@ from wesher.common.wording.text import Name, abbreviate_list, replace_unprintabl
 from wesher.owner import terminal
 from wesher.owner.fleet.drift import find_deviations
 from wesher.owner.fleet.endpoints import Result, name_guests
+from wesher.owner.fleet.health import is_only_about
 from wesher.owner.fleet.members import Silence
 from wesher.owner.views.effects import WIDE_OPEN
 from wesher.owner.views.guests import describe_lingering_guests, list_guest_reports
@@ -27,7 +28,7 @@ from wesher.owner.views.report.devices import (
     group_by,
     show_name,
 )
-from wesher.owner.views.status import NodeReport, find_subjects, report_members, report_nodes
+from wesher.owner.views.status import NodeReport, report_members, report_nodes
 
 _MAX_NOTE_CHARS: Final = 1000
 _MAX_QUOTES: Final = 2  # of one node among the findings; its details have the others
@@ -208,8 +209,8 @@ def _judge_nodes_without_login(mesh: Mesh, down_names: set[str]) -> Iterator[Fin
             yield _make_finding([node], Severity.WARNING, "online, but does not say which rules it has")
 
         if not node.is_down:
-            for text in report.problems:
-                yield _make_finding([node], Severity.WARNING, text)
+            for finding in report.problems:
+                yield _make_finding([node], Severity.WARNING, finding.text)
         yield from _judge_settings(node, report)
 
 
@@ -222,7 +223,7 @@ def _judge_node_with_login(mesh: Mesh, report: NodeReport, down_names: set[str])
     if node.name not in mesh.fleet.health:
         yield _explain_missing_health(mesh, node, report)
         return
-    yield from _quote_complaints(mesh, node, report, down_names)
+    yield from _quote_complaints(node, report, down_names)
 
     running = mesh.running[node.name]
     # Deviations are the differences from the file that `apply` never fixes, such as another owner or address.
@@ -245,26 +246,25 @@ def _explain_missing_health(mesh: Mesh, node: Device, report: NodeReport) -> Fin
     if node.is_down and node.name in mesh.fleet.facts:  # the host has answered, so only its agent is down
         return _report_down(mesh, node, "down: wesher is not running")
 
-    node.notes += [f"The login said: {_clean(text)}" for text in report.problems[: terminal.MAX_REMARKS]]
+    node.notes += [f"The login said: {_clean(finding.text)}" for finding in report.problems[: terminal.MAX_REMARKS]]
     if node.is_down:
         return _report_down(mesh, node, _NOT_SEEN_ALIVE)
     return _report_no_answer(mesh, node)
 
 
-def _quote_complaints(mesh: Mesh, node: Device, report: NodeReport, down_names: set[str]) -> list[Finding]:
+def _quote_complaints(node: Device, report: NodeReport, down_names: set[str]) -> list[Finding]:
     """Add a node's own problems and warnings to its notes, and return the first few as findings.
 
     A problem is left out if it is only about peers that are down or have broken tunnels, which other findings cover.
     """
-    peers_by_problem = find_subjects(mesh.fleet, report.name)
     covered_names = down_names | {peer.name for peer in _list_broken_peers(node)}
 
     quotes = []
-    for text in dict.fromkeys((*report.problems, *report.warnings)):  # without repetitions
-        node.notes.append(f"It reports: {_clean(text)}")
-        is_covered = text in peers_by_problem and peers_by_problem[text] <= covered_names
-        if not is_covered:
-            quotes.append(_make_finding([node], Severity.WARNING, _clean(text), is_quoted=True))
+    for finding in dict.fromkeys((*report.problems, *report.warnings)):  # without repetitions
+        text = _clean(finding.text)
+        node.notes.append(f"It reports: {text}")
+        if not is_only_about(finding, covered_names):
+            quotes.append(_make_finding([node], Severity.WARNING, text, is_quoted=True))
     return quotes[:_MAX_QUOTES]
 
 
