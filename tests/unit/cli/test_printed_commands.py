@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import click
 import pytest
 
 from wesher.admin.diagnosis.targets import examine_subnet_host
 from wesher.admin.joining import join
 from wesher.admin.rpc import requests
+from wesher.cli.main import cli
 from wesher.cli.terminal import say, show
 from wesher.common.config.options import parse_accepted_routes
 from wesher.common.output.messages import CommandError
@@ -34,6 +37,30 @@ def test_results_and_remarks_name_the_second_mesh(capsys: pytest.CaptureFixture[
         "see: sudo wesher members --interface lab\n",
         "see: sudo wesher status --interface lab\n",
     )
+
+
+def list_commands(group: click.Group, prefix: str = "") -> Iterator[tuple[str, click.Command]]:
+    """Yield the commands that a message may suggest, each with its full name."""
+    for name, command in group.commands.items():
+        if command.hidden:
+            continue
+        if isinstance(command, click.Group):
+            yield from list_commands(command, f"{prefix}{name} ")
+        else:
+            yield f"{prefix}{name}", command
+
+
+def test_every_command_that_can_select_a_mesh_gets_its_option() -> None:
+    """`gateway` serves all meshes unless it is told otherwise, and `agent` is never suggested by that name."""
+    setup = advice.Setup(interface="lab", service="wesher@lab")
+    for name, command in list_commands(cli):
+        options = {option for parameter in command.params for option in parameter.opts}
+        expected = ""
+        if "--unit" in options:
+            expected = " --unit wesher@lab"
+        elif "--interface" in options and name not in ("gateway", "agent"):
+            expected = " --interface lab"
+        assert setup.adapt_commands(f"sudo wesher {name}") == f"sudo wesher {name}{expected}"
 
 
 def test_a_refusal_names_the_second_mesh(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -85,6 +85,9 @@ _COMMANDS_WITH_INTERFACE: Final = (
     *("events", "forget", "graph", "invite", "key list", "key rotate", "key show", "leave", "members"),
     *("guest add", "ip", "ping", "release-name", "status", "why", "wireguard-go"),
 )
+_COMMANDS_WITH_UNIT: Final = ("check", "connections", "join", "set", "whois")
+"""A test holds both lists to the commands' own options. Asking click here would import every command, and wesher-owner
+has none of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,9 +182,9 @@ class Setup:
             unit_option = f" --unit {unit}"
 
         options = dict.fromkeys(_COMMANDS_WITH_INTERFACE, self.interface_option)
-        options["join"] = unit_option
-        options["set"] = unit_option
-        options["check"] = unit_option if self._unit else self.interface_option  # only the service knows its ports
+        options |= dict.fromkeys(_COMMANDS_WITH_UNIT, unit_option)
+        if not self._unit:  # it has both options, and prefers the service, which knows its ports
+            options["check"] = self.interface_option
         return options
 
 
