@@ -19,7 +19,7 @@ import os, re, sys
 from contextlib import suppress
 from wesher.cli import main
 from wesher.cli.internal import rpc
-from wesher.common.host.reader import drop_root_after_opening
+from wesher.common.host.reader import start_reader
 from wesher.common.rpc import framing, protocol
 
 def find_secrets():
@@ -34,8 +34,7 @@ def answer(_unit, request):
     if isinstance(request, protocol.Join):
         return protocol.Done(warnings=(str(os.getuid()), *secrets))
 
-    with drop_root_after_opening():
-        pass
+    start_reader()
     injected = framing.NEXT + protocol.encode(protocol.Join(token="injected"))
     forged = protocol.encode(protocol.Done(warnings=("forged",)))
     forged = framing.READY + framing.encode_header(0, len(forged), 0) + forged

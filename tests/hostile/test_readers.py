@@ -16,6 +16,7 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,7 +28,10 @@ from tests.lab.installation import find_python
 from tests.unit.cli.test_hostile_answers import COMMANDS, make_answers
 from wesher.cli.main import _COMMANDS_THAT_KEEP_ROOT
 from wesher.common.host.users import READER_ID
+from wesher.common.rpc import diagnosis, protocol
 from wesher.common.rpc.protocol import Done, Facts, GetFacts, GetHealth, Health, Refusal, decode, encode
+from wesher.common.rpc.rules_reports import RulesReports
+from wesher.common.wording.text import Name
 
 pytestmark = pytest.mark.root
 
@@ -222,8 +226,7 @@ def serve_and_lose_the_cpu(connection, offered, serve=reader._serve):
 reader._serve = serve_and_lose_the_cpu
 press_ctrl_c = reader.delegate(reader.RootCall.MEASURE_TERMINAL, signal.raise_signal, signal.SIGINT)
 with reader.read_without_root(()):
-    with reader.drop_root_after_opening():
-        pass
+    reader.start_reader()
     try:
         press_ctrl_c()
     except KeyboardInterrupt:
@@ -243,18 +246,36 @@ import os, sys
 from wesher.common.host import reader
 
 get_uid = reader.delegate(reader.RootCall.LIST_GUESTS, os.getuid)
-if sys.argv[1:]:
-    reader.enable(reader.RootCall.LIST_GUESTS)
 with reader.read_without_root(()):
-    with reader.drop_root_after_opening():
-        pass
+    reader.start_reader(*(reader.RootCall[name] for name in sys.argv[1:]))
     print(get_uid())
 """
 
 
-@pytest.mark.parametrize(("words", "uid"), [(["enabled"], 0), ([], READER_ID)])
-def test_root_only_serves_the_calls_that_the_command_has_enabled(agent: Agent, words: list[str], uid: int) -> None:
+@pytest.mark.parametrize(("words", "uid"), [(["LIST_GUESTS"], 0), ([], READER_ID)])
+def test_root_only_serves_the_calls_that_the_command_has_named(agent: Agent, words: list[str], uid: int) -> None:
     assert agent.run(find_python(), "-I", "-c", MAKES_A_CALL, *words).stdout == f"{uid}\n"
+
+
+def test_a_call_that_is_delegated_too_late_fails_instead_of_running_without_root(agent: Agent) -> None:
+    done = agent.run(find_python(), "-I", "-c", MAKES_A_CALL, "READ_INGRESS")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "READ_INGRESS must be delegated before root is dropped" in done.stderr
+
+
+FORGETS_TO_DROP_ROOT = """
+from wesher.cli import main
+from wesher.cli.troubleshooting import members
+
+members.drop_root = lambda daemon: None
+main.main()
+"""
+
+
+def test_a_command_that_forgets_to_drop_root_cannot_query_the_agent(agent: Agent) -> None:
+    done = agent.run(find_python(), "-I", "-c", FORGETS_TO_DROP_ROOT, "members")
+    assert (done.returncode, agent.clients) == (1, [])
+    assert "must call drop_root or keep_root" in done.stderr
 
 
 ONLY_ROOT_IMPORTS = """
@@ -286,11 +307,25 @@ def test_the_commands_work_if_only_root_can_read_the_installation(agent: Agent, 
     assert_are_readers(agent.clients)
 
 
-@pytest.mark.parametrize("request_", [GetFacts(with_statements=True), GetHealth()], ids=repr)
+READING_REQUESTS = [
+    GetFacts(with_statements=True),
+    GetHealth(),
+    protocol.AskMembers(names=(Name("node-b"),)),
+    protocol.CheckRename(old=Name("node-b"), new=Name("node-c")),
+    diagnosis.ExamineDevice(name=Name("phone")),
+    diagnosis.ExamineRoute(address=ip_address("192.168.7.20")),
+    diagnosis.ExamineService(port=9),
+    diagnosis.ExamineTunnel(name=Name("node-b")),
+    protocol.Invite(),
+]
+
+
+@pytest.mark.parametrize("request_", READING_REQUESTS, ids=lambda request: type(request).__name__)
 def test_wesher_owner_only_reads_through_a_process_that_has_dropped_root(
     agent: Agent, tmp_path: Path, request_: object
 ) -> None:
     shutil.copytree(Path(wesher.__file__).parent, tmp_path / "lib/wesher")
+    agent.answers["/invitation"]["port_contacts"] = []  # or there would be a warning
     in_container = "import wesher.common.host.release as release; release.is_in_container = lambda: True"
     program = ONLY_ROOT_IMPORTS.replace("runpy.run_module", f"{in_container}\nrunpy.run_module")  # to find this agent
     command = *IN_OWN_NETWORK, sys.executable, "-I", "-c", program, str(tmp_path / "lib"), "rpc"
@@ -298,7 +333,7 @@ def test_wesher_owner_only_reads_through_a_process_that_has_dropped_root(
         command, input=encode(request_), env=agent.environment, capture_output=True, timeout=60, check=True
     )
     assert done.stderr == b""
-    decode(done.stdout, Facts, Health, Done, Refusal)
+    decode(done.stdout, Facts, Health, RulesReports, protocol.Losses, diagnosis.Steps, protocol.Token, Done, Refusal)
     assert_are_readers(agent.clients)
 
 

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Final
 
 from wesher.admin.control.command_answers import Keys, ReplacedKey, Rotation, UsedKey
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.common.output.messages import CommandError
 from wesher.common.waiting import FOREVER, poll
 from wesher.common.wording.text import Name, abbreviate_list, format_duration
@@ -39,8 +39,10 @@ class _KeyReplacedError(CommandError):
 
 
 def replace_key(daemon: Daemon, key_file: str) -> ReplacedKey:
-    """Replace all of this node's cluster keys with the one in `key_file`."""
-    return daemon.post(ReplacedKey, {"cluster_key": base64.b64encode(read_key_file(key_file)).decode("ascii")})
+    """Replace all of this node's cluster keys with the one in `key_file`. This drops root once it has read that."""
+    key = read_key_file(key_file)
+    drop_root(daemon)
+    return daemon.post(ReplacedKey, {"cluster_key": base64.b64encode(key).decode("ascii")})
 
 
 def start_rotation(daemon: Daemon, grace_s: float, *, dry_run: bool) -> Rotation:

@@ -82,11 +82,12 @@ def _read_peer_names(ctx: click.Context, states: Iterable[str]) -> list[str]:
     """Ask the daemon for the names of the peers in these states. Any error gives an empty list."""
     from wesher.admin.control.answers import NodeStatus  # noqa: PLC0415
     from wesher.admin.control.client import get  # noqa: PLC0415
-    from wesher.admin.control.daemon import Daemon  # noqa: PLC0415
+    from wesher.admin.control.daemon import Daemon, drop_root  # noqa: PLC0415
 
     with suppress(Exception):  # a message would appear in the middle of the command line
-        socket_path = Daemon(ctx.params["runtime_dir"], ctx.params["interface"]).socket_path
-        peers = get(socket_path, NodeStatus, _COMPLETION_TIMEOUT_S).peers
+        daemon = Daemon(ctx.params["runtime_dir"], ctx.params["interface"])
+        drop_root(daemon)
+        peers = get(daemon.socket_path, NodeStatus, _COMPLETION_TIMEOUT_S).peers
         return [peer.name.raw for peer in peers if peer.state in states]
     return []
 

@@ -1,9 +1,9 @@
 """The HTTP client for the control socket: one GET or POST per connection, answered with JSON.
 
-The agent may be compromised, so a command gives up root as soon as it has connected, unless it has said that it can't
-(host/reader.py). The client also checks the socket before connecting, applies one deadline to the whole exchange, and
-limits an answer's bytes and tokens before parsing it. Callers only ever see the typed values of answers.py. Requests
-are HTTP/1.0, so an answer ends when the connection closes.
+The agent may be compromised, so this refuses to query it for a command that is still root, unless that has called
+`keep_root` (host/reader.py). The client also checks the socket before connecting, applies one deadline to the whole
+exchange, and limits an answer's bytes and tokens before parsing it. Callers only ever see the typed values of
+answers.py. Requests are HTTP/1.0, so an answer ends when the connection closes.
 
 An event stream can last forever, so its limits apply to each line.
 """
@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Final, Literal, Protocol, TypeVar
 
 from wesher.admin.control.answers import Failure
 from wesher.admin.control.public_answers import PublicView
-from wesher.common.host.reader import delegate, drop_root_after_opening
+from wesher.common.host.reader import delegate, needs_reader
 from wesher.common.host.release import is_in_container
 from wesher.common.host.root_calls import RootCall
 from wesher.common.ipc.control_socket import connect_control_socket
@@ -76,6 +76,7 @@ class AccessDenied(ControlSocketError):
 
 def get_public_view(path: str) -> PublicView:
     """Return a fresh view from the public file at `path`. Raises like `get`."""
+    _refuse_root()
     with _translate_errors(path, _REQUEST_TIMEOUT_S):
         body = request_view(path, _REQUEST_TIMEOUT_S, _MAX_ANSWER_BYTES)
         if body is None:
@@ -114,6 +115,16 @@ def post(socket_path: str, kind: type[_T], arguments: Mapping[str, Any]) -> _T:
     body = json.dumps(arguments).encode("ascii")
     head = f"POST {kind.PATH} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n".encode("ascii")
     return _request(socket_path, head + body, kind, _COMMAND_TIMEOUT_S)
+
+
+def delegate_connecting(socket_path: str) -> Callable[[], socket.socket]:
+    """Return a function that connects to the agent. In a reader, root's process does that."""
+    return delegate(RootCall.CONNECT_TO_AGENT, connect_control_socket, socket_path)
+
+
+def _refuse_root() -> None:
+    if needs_reader():
+        raise RuntimeError("a command must call drop_root or keep_root before it queries the agent")
 
 
 def _parse_answer(socket_path: str, status: int, body: bytes | bytearray, kind: type[_T]) -> _T:
@@ -181,12 +192,9 @@ def _exchange(
     socket_path: str, request: bytes, timeout_s: float, *, timeout_covers: _TimeoutScope = "whole_response"
 ) -> Generator[bytes, None, None]:
     """Send `request` and yield the response in chunks. Raises OSError if the connection fails or times out."""
-    connect = delegate(RootCall.CONNECT_TO_AGENT, connect_control_socket, socket_path)
-    with drop_root_after_opening():
-        deadline = time.monotonic() + timeout_s
-        connection = _connect_before(connect, deadline)
-
-    with connection:
+    _refuse_root()
+    deadline = time.monotonic() + timeout_s
+    with _connect_before(delegate_connecting(socket_path), deadline) as connection:
         connection.settimeout(_remaining_seconds(deadline))
         connection.sendall(request)
         connection.settimeout(_remaining_seconds(deadline))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from wesher.admin.control import client
 from wesher.admin.control.client import AccessDenied, Answer, DaemonNotRunning
 from wesher.common.config.options import OPTIONS_BY_NAME
-from wesher.common.host.reader import delegate
+from wesher.common.host.reader import delegate, needs_reader, start_reader
 from wesher.common.host.root_calls import RootCall
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ _T = TypeVar("_T", bound=Answer)
 class Daemon:
     """The daemon that --runtime-dir and --interface select, whether or not it is running.
 
-    Every request may raise DaemonNotRunning or ControlSocketError.
+    Call `drop_root` before the first request. Every request may raise DaemonNotRunning or ControlSocketError.
     """
 
     runtime_dir: str
@@ -82,18 +82,32 @@ class Daemon:
     @contextmanager
     def _explain_absence(self) -> Iterator[None]:
         """If the daemon isn't running but is installed as a service, add the service's state to the error."""
-        describe_service = delegate(
-            RootCall.DESCRIBE_STOPPED_SERVICE, _describe_stopped_service, self.interface
-        )  # without D-Bus, only root can ask
         try:
             yield
         except DaemonNotRunning:
             if self.runtime_dir != OPTIONS_BY_NAME["runtime-dir"].default:
                 raise
-            service = describe_service()
+            service = _delegate_describing(self.interface)()
             if not service:
                 raise
             raise DaemonNotRunning(f"no daemon is listening on {self.socket_path}: {service}") from None
+
+
+def drop_root(daemon: Daemon, *calls: RootCall) -> None:
+    """Carry on in a child process without privileges, the reader (host/reader.py), which can query `daemon`. For
+    anything else that takes root, it can only make these `calls`, which must have been delegated by now.
+
+    This does nothing if the command isn't root, has dropped root already, or has called `keep_root`.
+    """
+    if needs_reader():
+        client.delegate_connecting(daemon.socket_path)
+        _delegate_describing(daemon.interface)
+        start_reader(*calls)
+
+
+def _delegate_describing(interface: str) -> Callable[[], str]:
+    """Return a function that describes the stopped service. Without D-Bus, only root can ask systemd."""
+    return delegate(RootCall.DESCRIBE_STOPPED_SERVICE, _describe_stopped_service, interface)
 
 
 def _describe_stopped_service(interface: str) -> str:

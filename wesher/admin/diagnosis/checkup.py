@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.diagnosis.examiner import TunnelExaminer
 from wesher.admin.diagnosis.hidden_networks import review_overlaps
 from wesher.admin.diagnosis.host.boot import find_blocking_failure
@@ -33,7 +33,7 @@ from wesher.admin.guests.listing import read_guests_file
 from wesher.common.findings import Finding, Severity, problem, problem_from, warning, warning_from
 from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host.reader import delegate
-from wesher.common.host.root_calls import RootCall
+from wesher.common.host.root_calls import FOR_DIAGNOSIS, RootCall
 from wesher.common.output.screen import progress
 from wesher.common.policy.policy import Policy
 from wesher.common.service.instance import Instance
@@ -222,9 +222,10 @@ HEALTH_CHECKS: Final[Sequence[Check | RootCheck]] = (
 
 
 def check_health(daemon: Daemon) -> Checkup:
-    """Run all the checks. This tests the tunnels, which may take seconds."""
+    """Drop root, and run all the checks. This tests the tunnels, which may take seconds."""
     # Root's checks run in its own process, after the fork. They read keys, which mustn't linger in the reader's memory.
     inspect_host = delegate(RootCall.INSPECT_HOST, _inspect_host, daemon)
+    drop_root(daemon, RootCall.INSPECT_HOST, *FOR_DIAGNOSIS)
 
     status = daemon.get(NodeStatus)
     if status.problems or status.refused:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from privhelper.bounds import Network
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.diagnosis.examiner import TunnelExaminer, find_hosts_name
 from wesher.admin.diagnosis.guests import examine_guest
 from wesher.admin.diagnosis.hidden_networks import review_overlaps
@@ -25,7 +25,7 @@ from wesher.common.findings import Finding
 from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host.addresses import find_source_address
 from wesher.common.host.reader import delegate
-from wesher.common.host.root_calls import RootCall
+from wesher.common.host.root_calls import FOR_DEVICES, RootCall
 from wesher.common.output.messages import CommandError
 from wesher.common.output.screen import progress
 from wesher.common.wording.faults import Fault
@@ -47,12 +47,12 @@ class Examination(NamedTuple):
 def examine_path(daemon: Daemon, node: str, other: str | None) -> Examination:
     """Test the path between `node` and `other` or, without `other`, between this node and `node`, which may be a guest.
 
-    Raises CommandError if there is an `other`, and either of the two is a guest or has a port.
+    This drops root. Raises CommandError if there is an `other`, and either of the two is a guest or has a port.
     """
     split_dns = inspect_split_dns(daemon, node)
-    read_ingress = delegate(
-        RootCall.READ_INGRESS, _read_ingress, daemon
-    )  # before contacting the daemon, which drops root
+    read_ingress = delegate(RootCall.READ_INGRESS, _read_ingress, daemon)
+    drop_root(daemon, RootCall.READ_INGRESS, RootCall.LIST_GUESTS, *FOR_DEVICES)
+
     status = daemon.get(NodeStatus)
     is_port = other and other.isdecimal() and Name(other) != status.node.name and not _is_peer(Name(other), status)
     if is_port:  # NODE PORT, as for nc or telnet

@@ -57,7 +57,7 @@ def read_status(daemon: Daemon) -> NodeStatus | PublicStatus:
 
 
 def read_settings_problems(daemon: Daemon) -> list[str]:
-    """Return why the node doesn't run with what root has written. Call it before the first query drops root."""
+    """Return why the node doesn't run with what root has written. Call it once before root is dropped."""
     return delegate(RootCall.INSPECT_SETTINGS, _describe_settings_faults, daemon.interface)()
 
 

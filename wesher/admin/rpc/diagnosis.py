@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import MemberList
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.diagnosis import device, targets
 from wesher.admin.diagnosis.examiner import TunnelExaminer
 from wesher.admin.diagnosis.host import passage
@@ -15,6 +15,7 @@ from wesher.admin.rpc.facts import read_own_settings
 from wesher.admin.settings.planning import get_daemon
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.findings import STEP_STATES, Finding, broken
+from wesher.common.host.root_calls import FOR_DEVICES, FOR_DIAGNOSIS
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.diagnosis import (
     ExamineDevice,
@@ -33,6 +34,7 @@ from wesher.common.wording.text import Name
 def examine_tunnel(unit: str, request: ExamineTunnel) -> Steps:
     """Examine the tunnel to another node and, if the request has a port, the connection to that port."""
     daemon = _get_daemon(unit)
+    drop_root(daemon, *FOR_DIAGNOSIS)
     status = daemon.get(NodeStatus)
     if request.port:
         _, steps = targets.examine_target(daemon, status, f"{request.name.raw}:{request.port}")
@@ -46,6 +48,7 @@ def examine_route(unit: str, request: ExamineRoute) -> Steps:
     """Examine the route to an address in a subnet and, if the request has a port, the connection to that port. The
     answer also names the subnet's gateway, if there is one."""
     daemon = _get_daemon(unit)
+    drop_root(daemon, *FOR_DIAGNOSIS)
     status = daemon.get(NodeStatus)
     examiner = TunnelExaminer(daemon, status)
     members = daemon.get(MemberList).members
@@ -67,13 +70,14 @@ def examine_route(unit: str, request: ExamineRoute) -> Steps:
 
 
 def examine_device(unit: str, request: ExamineDevice) -> Steps:
-    status = _get_daemon(unit).get(NodeStatus)
+    daemon = _get_daemon(unit)
+    drop_root(daemon, *FOR_DEVICES)
+    status = daemon.get(NodeStatus)
     return _report({"device": device.examine_device(status, request.name, request.destination)})
 
 
 def examine_firewall(unit: str, request: ExamineFirewall) -> Steps:
-    """Examine what this host's firewall does with a connection. Reading it takes root, so this doesn't ask the agent,
-    which would drop root."""
+    """Examine what this host's firewall does with a connection. That takes root, so this doesn't ask the agent."""
     daemon = _get_daemon(unit)
     connection = passage.Connection(
         interface=GUESTS_INTERFACE if request.is_own_guest else daemon.interface,
@@ -88,7 +92,9 @@ def examine_firewall(unit: str, request: ExamineFirewall) -> Steps:
 
 
 def examine_service(unit: str, request: ExamineService) -> Steps:
-    node = _get_daemon(unit).get(NodeStatus).node
+    daemon = _get_daemon(unit)
+    drop_root(daemon, *FOR_DIAGNOSIS)
+    node = daemon.get(NodeStatus).node
     return _report({"service": targets.examine_own_service(node.name, Endpoint(node.overlay_addr, request.port))})
 
 

@@ -10,7 +10,7 @@ from privhelper.bounds import Network
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import ListedMember, MemberList, StatementSet
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
 from wesher.admin.guests.link import describe_missing_programs
 from wesher.admin.rpc.guests import GuestFacts, gather_guest_facts
@@ -65,8 +65,7 @@ def read_own_settings(unit: str) -> Settings:
 def gather_facts(unit: str, request: GetFacts) -> Facts:
     """Return this node's settings, its guests, its firewall and, if it is running, its view of the mesh.
 
-    Root's files are read first, because the first request to the agent drops root. Raises UserError or ValueError if
-    the settings, or the answers of the helper or the agent, can't be read.
+    Raises UserError or ValueError if the settings, or the answers of the helper or the agent, can't be read.
     """
     clock_skew_s = 0
     if request.sent_at is not None:
@@ -107,6 +106,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
 
     running = None
     if request.with_agent:
+        drop_root(daemon)
         with suppress(DaemonNotRunning):
             running = _describe_running(daemon, name, request)
 

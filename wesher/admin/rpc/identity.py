@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import ListedMember, MemberList
+from wesher.admin.control.daemon import drop_root
 from wesher.admin.rpc.facts import read_own_settings
 from wesher.admin.settings.clients import list_clients, list_contacted, list_tracked_clients
 from wesher.admin.settings.file import SettingsFile
@@ -78,8 +79,10 @@ class _Change(NamedTuple):
 def check_rename(unit: str, request: CheckRename) -> Losses:
     """Return the access and the routes that would be lost on this node if another node, `request.old`, were renamed to
     `request.new`. Raises CommandError if the helper is down."""
-    clients = [*list_clients(), *list_tracked_clients()]  # needs root, which the first request to the agent drops
+    clients = [*list_clients(), *list_tracked_clients()]  # needs root
     daemon = get_daemon(read_own_settings(unit))
+    drop_root(daemon)
+
     this_node = daemon.get(NodeStatus).node
     members = daemon.get(MemberList).members
     settings = daemon.settings

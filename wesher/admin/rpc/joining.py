@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from wesher.admin.control.daemon import drop_root
 from wesher.admin.joining.errors import JoinError
 from wesher.admin.joining.invitation import BadAddress, make_invitation
 from wesher.admin.joining.join import join_with_token, open_service
@@ -15,8 +16,10 @@ from wesher.common.rpc.protocol import Done, Invite, Join, Refusal, Token
 
 def invite(unit: str, request: Invite) -> Token:
     """Return a token for this node's mesh. Raises UserError if the agent doesn't answer, or `at` is unusable."""
+    daemon = get_daemon(read_own_settings(unit))
+    drop_root(daemon)
     try:
-        invited = make_invitation(get_daemon(read_own_settings(unit)), request.at)
+        invited = make_invitation(daemon, request.at)
     except BadAddress as error:
         raise CommandError(f"--at: {error}") from None
     return Token(text=encode_token(invited.invitation))

@@ -5,11 +5,12 @@ Each process takes one request, so that those which only read can drop root befo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from wesher.admin.connections import search
+from wesher.admin.control.daemon import drop_root
 from wesher.admin.control.statements import send_statements
 from wesher.admin.diagnosis.checkup import check_health
 from wesher.admin.rpc import diagnosis, identity, joining, settings
@@ -30,8 +31,7 @@ from wesher.admin.settings.planning import (
     get_daemon,
 )
 from wesher.common.connections.entries import GetRuleUses, SearchRecord
-from wesher.common.host.reader import enable, keep_root
-from wesher.common.host.root_calls import FOR_CHECKUP, FOR_DEVICES, FOR_DIAGNOSIS, RootCall
+from wesher.common.host.reader import keep_root
 from wesher.common.output.messages import NeedsForce, NotPossibleInContainer, UserError
 from wesher.common.rpc import protocol
 from wesher.common.rpc.diagnosis import ExamineDevice, ExamineFirewall, ExamineRoute, ExamineService, ExamineTunnel
@@ -63,7 +63,6 @@ def _handle(unit: str, request: object) -> object:
     handler = _HANDLERS[type(request)]
     if handler.needs_root:
         keep_root()
-    enable(*handler.root_calls)
 
     try:
         return handler.handle(unit, request)
@@ -90,11 +89,15 @@ def _check_health(unit: str, _request: GetHealth) -> Health:
 
 
 def _ask_members(unit: str, request: protocol.AskMembers) -> RulesReports:
-    return get_daemon(read_own_settings(unit)).post(RulesReports, {"names": [name.raw for name in request.names]})
+    daemon = get_daemon(read_own_settings(unit))
+    drop_root(daemon)
+    return daemon.post(RulesReports, {"names": [name.raw for name in request.names]})
 
 
 def _deliver(unit: str, request: Deliver) -> Done:
-    send_statements(get_daemon(read_own_settings(unit)), request.statements)
+    daemon = get_daemon(read_own_settings(unit))
+    drop_root(daemon)
+    send_statements(daemon, request.statements)
     return Done()
 
 
@@ -104,19 +107,18 @@ def _serve_guests(unit: str, request: protocol.ServeGuests) -> Done:
 
 class _Handler(NamedTuple):
     handle: Callable[[str, Any], object]
-    needs_root: bool = False  # whether it still needs root once the agent has answered
-    root_calls: Sequence[RootCall] = ()  # otherwise, what it may ask of root's process
+    needs_root: bool = False  # even once the agent has answered; otherwise it calls `drop_root` before it asks
 
 
 _HANDLERS: Final[Mapping[type, _Handler]] = {
     protocol.GetFacts: _Handler(gather_facts),
-    GetHealth: _Handler(_check_health, root_calls=FOR_CHECKUP),
+    GetHealth: _Handler(_check_health),
     protocol.AskMembers: _Handler(_ask_members),
-    ExamineTunnel: _Handler(diagnosis.examine_tunnel, root_calls=FOR_DIAGNOSIS),
-    ExamineRoute: _Handler(diagnosis.examine_route, root_calls=FOR_DIAGNOSIS),
-    ExamineDevice: _Handler(diagnosis.examine_device, root_calls=FOR_DEVICES),
+    ExamineTunnel: _Handler(diagnosis.examine_tunnel),
+    ExamineRoute: _Handler(diagnosis.examine_route),
+    ExamineDevice: _Handler(diagnosis.examine_device),
     ExamineFirewall: _Handler(diagnosis.examine_firewall),
-    ExamineService: _Handler(diagnosis.examine_service, root_calls=FOR_DIAGNOSIS),
+    ExamineService: _Handler(diagnosis.examine_service),
     SearchRecord: _Handler(search.search_for_owner),
     GetRuleUses: _Handler(search.list_rule_uses),
     Deliver: _Handler(_deliver),

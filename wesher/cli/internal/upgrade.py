@@ -14,7 +14,7 @@ import click
 
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import MemberList
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.diagnosis.health import list_expected_tunnels
 from wesher.admin.diagnosis.proof import prove_tunnels
 from wesher.admin.installer import layout, progress, release_file, supervisor
@@ -22,7 +22,7 @@ from wesher.admin.installer import upgrade as steps
 from wesher.admin.installer.install import install_on_trial
 from wesher.admin.installer.progress import Answer, Progress, Stage
 from wesher.cli.options import pass_daemon
-from wesher.common.host.reader import enable, keep_root
+from wesher.common.host.reader import keep_root
 from wesher.common.host.release import find_release, is_in_container
 from wesher.common.host.root_calls import FOR_PINGS
 from wesher.common.output.messages import UserError
@@ -111,7 +111,7 @@ def tunnels(daemon: Daemon) -> None:
     Each is listed again with its relay, or as independent if its tunnel needs no third node. Those that have left or
     been revoked are listed as gone.
     """
-    enable(*FOR_PINGS)
+    drop_root(daemon, *FOR_PINGS)
     status = daemon.get(NodeStatus)
     peers = list_expected_tunnels(status)
     for name, proof in prove_tunnels(peers.values(), daemon).items():

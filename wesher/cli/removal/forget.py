@@ -6,7 +6,7 @@ import click
 
 from wesher.admin.approvals.reminders import find_member, remind_of_approval
 from wesher.admin.control.command_answers import Forgotten
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.cli.options import complete_missing_member, pass_daemon
 from wesher.cli.terminal import show
 from wesher.common.wording.text import (
@@ -25,6 +25,7 @@ def forget(name: str, daemon: Daemon) -> None:
 
     Needs root or the agent's group.
     """
+    drop_root(daemon)
     member = find_member(daemon, name)
     if member is not None and member.state == "absent":
         done = f"nothing is left of {escape_name(name)} except its certificate"

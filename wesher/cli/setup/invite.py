@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 import click
 
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.joining.invitation import BadAddress, Invited, make_invitation, parse_public_address
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import say, show
@@ -22,7 +22,7 @@ from wesher.common.admission.token import encode_token
 from wesher.common.config.options import (
     Contact,
 )
-from wesher.common.host.reader import delegate, enable, keep_root
+from wesher.common.host.reader import delegate, keep_root
 from wesher.common.host.release import find_release
 from wesher.common.host.repack import write_installer
 from wesher.common.host.root_calls import RootCall
@@ -79,12 +79,11 @@ def invite(*, daemon: Daemon, at: str, installer: bool) -> None:
 
 
 def _invite(daemon: Daemon, at: str) -> Invited:
-    # On contacting the daemon, root's command continues in an unprivileged child that has no terminal. So check for a
-    # terminal now, and have root's process do the prompting.
+    # Once it has dropped root, the command has no terminal. So check for one now, and have root's process prompt.
     can_ask = os.isatty(0) and os.isatty(1)
-    if can_ask:
-        enable(RootCall.PROMPT_FOR_ADDRESS)
     prompt: Callable[[], Contact | None] = delegate(RootCall.PROMPT_FOR_ADDRESS, _prompt_for_address, daemon)
+    calls = [RootCall.PROMPT_FOR_ADDRESS] if can_ask else []
+    drop_root(daemon, *calls)
 
     def ask_for_address(private_address: str) -> Contact | None:
         show(f"Other nodes reach this host at {private_address}, which is a private address.")

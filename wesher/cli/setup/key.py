@@ -13,7 +13,7 @@ import click
 from click.core import ParameterSource
 
 from wesher.admin.control.command_answers import Key, Keys, ListedKey, Rotation
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.keys import MAX_NAMES, KeyRotation, replace_key, start_rotation
 from wesher.cli.options import OptionType, pass_daemon
 from wesher.cli.terminal import show, show_progress, show_table
@@ -40,6 +40,7 @@ def key_show(*, as_json: bool, daemon: Daemon) -> None:
     Needs root or the agent's group.
     """
     make_output_private()
+    drop_root(daemon)
     answer = to_json(daemon.get(Key))
     if as_json:
         click.echo(json.dumps(answer))
@@ -55,6 +56,7 @@ def key_list(*, as_json: bool, daemon: Daemon) -> None:
 
     Keys appear as fingerprints, which don't reveal them. Needs root or the agent's group.
     """
+    drop_root(daemon)
     answer = daemon.get(Keys)
     if as_json:
         click.echo(json.dumps(to_json(answer), indent=2))
@@ -160,6 +162,7 @@ def key_rotate(
         for line in _format_rotation_start(rotation, dry_run=dry_run):
             show(line)
 
+    drop_root(daemon)
     try:
         if dry_run:
             show_start(start_rotation(daemon, grace, dry_run=True))

@@ -9,7 +9,7 @@ import click
 
 from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import Event
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.cli.options import pass_daemon
 from wesher.common.parsing.bounded_json import to_json
 
@@ -37,6 +37,7 @@ def events(*, as_json: bool, no_follow: bool, is_new_only: bool, daemon: Daemon)
         subpath = ""
 
     is_following = not no_follow
+    drop_root(daemon)
     try:
         for event in daemon.stream(Event, subpath, is_endless=is_following):
             if as_json:

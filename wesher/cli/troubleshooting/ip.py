@@ -13,7 +13,7 @@ import click
 from privhelper.bounds import Address
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import MemberList
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.control.public_answers import PublicStatus
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.common.host.addresses import InterfaceReader, find_source_address
@@ -32,6 +32,7 @@ def ip(name: str | None, daemon: Daemon) -> None:
 
     Any user can run this. Exits with status 3 if the daemon is not running.
     """
+    drop_root(daemon)
     answer = daemon.get_or_public_view(NodeStatus)
     status = answer if isinstance(answer, NodeStatus) else answer.status
     node = status.node.name if name is None else Name(name)

@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from wesher.admin.control.command_answers import ListedMember, MemberList
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.control.public_answers import PublicMember, PublicView
 from wesher.cli.options import pass_daemon
 from wesher.cli.tables import URGENCY, format_age, format_ranked_table
@@ -35,6 +35,7 @@ def members(*, as_json: bool, daemon: Daemon) -> None:
 
     Any user can run this, but only root and the agent's group see keys and gossip addresses.
     """
+    drop_root(daemon)
     answer = daemon.get_or_public_view(MemberList)
     if as_json:
         show_text(json.dumps({"members": to_json(answer.members)}, indent=2))

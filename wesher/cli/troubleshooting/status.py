@@ -13,7 +13,7 @@ import click
 
 from wesher.admin.control.answers import ListedPeer, ListedRoute, ListedSubnet, NodeStatus
 from wesher.admin.control.client import ControlSocketError, DaemonNotRunning
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.control.public_answers import PublicPeer, PublicStatus
 from wesher.admin.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
 from wesher.admin.diagnosis.paths import summarize_path
@@ -24,8 +24,7 @@ from wesher.cli.tables import DEGRADED_URGENCY, URGENCY, format_age, format_rank
 from wesher.cli.terminal import render, show_text
 from wesher.common.config.options import NO_RULES
 from wesher.common.findings import Severity
-from wesher.common.host.reader import enable
-from wesher.common.host.root_calls import FOR_CHECKUP, RootCall
+from wesher.common.host.root_calls import RootCall
 from wesher.common.output.messages import ProblemFound, warn
 from wesher.common.parsing.bounded_json import to_json
 from wesher.common.waiting import pause
@@ -80,7 +79,6 @@ def status(*, as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     Any user can run this. It takes root or the agent's group to see keys, endpoints, traffic and the details of most
     problems, and to use --check. Exits with status 3 if the daemon is not running.
     """
-    enable(RootCall.LIST_GUESTS, RootCall.INSPECT_SETTINGS)
     if watch:
         if check or as_json:
             raise click.UsageError("--watch cannot be used with --check or --json; pass only one of them")
@@ -90,6 +88,7 @@ def status(*, as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     elif check:
         _run_health_check(daemon, as_json=as_json)
     elif as_json:
+        drop_root(daemon, RootCall.LIST_GUESTS)
         answer = to_json(read_status(daemon))
         guests = read_guest_list().guests
         if guests is not None:
@@ -102,6 +101,8 @@ def status(*, as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
 def _render_status(daemon: Daemon) -> str:
     """Return the output of `wesher status`, laid out for the terminal."""
     settings_problems = read_settings_problems(daemon)
+    drop_root(daemon, RootCall.LIST_GUESTS, RootCall.INSPECT_SETTINGS)  # --watch comes here again
+
     status = read_status(daemon)
     details = read_details(status, daemon)._replace(problems=settings_problems)
     if not isinstance(status, NodeStatus):  # the public view
@@ -166,7 +167,6 @@ def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
     """Print the findings of `status --check`, and exit with status 4 if any of them is a problem."""
     from wesher.admin.diagnosis.checkup import check_health  # noqa: PLC0415 - would slow down every other status
 
-    enable(*FOR_CHECKUP)
     checkup = check_health(daemon)
     problems = [finding.text for finding in checkup.problems]
     warnings = [finding.text for finding in checkup.warnings]

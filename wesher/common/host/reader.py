@@ -1,11 +1,11 @@
 """The reader: a child without privileges, which reads what the agent has written so that root doesn't have to.
 
-A command starts as root and opens whatever it needs. When it first connects to the agent, it forks, and the command
-carries on in the child, which becomes a user of its own before it reads a byte (`leave_root` in users.py). The reader
-has neither a terminal nor any of root's file descriptors. Root's process stays behind to print its output, forward
-Ctrl-C, and exit with its status.
+A command starts as root, gathers what only root can read, and then calls `start_reader`. That forks, and the command
+carries on in the child, which becomes a user of its own (`leave_root` in users.py). The reader has neither a terminal
+nor any of root's file descriptors. Root's process stays behind to print its output, forward Ctrl-C, and exit with its
+status. A command that has neither started a reader nor called `keep_root` can't query the agent.
 
-For the few steps that take root, the reader can make the calls in root_calls.py that its command has enabled. A
+For the few steps that take root, the reader can make the calls in root_calls.py that it was started with. A
 request is one packet, with the call's number and an optional record. Root replies with a socket on which the result
 follows as a pickle, so the reader trusts root, while root only ever looks at the number and the record.
 """
@@ -107,8 +107,7 @@ def _ignore_forwarded_interrupt() -> None:
 
 @dataclass(slots=True)
 class _Process:
-    needs_reader: bool = False  # whether the next connection to the agent starts one
-    is_opening: bool = False  # whether this is a reader that is about to drop root
+    needs_reader: bool = False  # whether this is root's process, and may not query the agent
     late_imports: Sequence[str] = ()
     channel: _Channel | None = None  # only in a reader
 
@@ -117,20 +116,14 @@ _process: Final = _Process()
 
 _handlers: Final[dict[RootCall, _Handler]] = {}
 
-_enabled: Final[set[RootCall]] = set(FOR_EVERY_COMMAND)
-
-
-def enable(*calls: RootCall) -> None:
-    """Let this command's reader make these calls too. That has to happen before the first request to the agent."""
-    _enabled.update(calls)
-
 
 def delegate(call: RootCall, function: Callable[..., _T], *arguments: object) -> Callable[..., _T]:
     """Return a stand-in for `function(*arguments)`, which root runs on the reader's behalf. The result must be a socket
     or fit in a pickle. If the call is one of WITH_RECORD, the stand-in takes bytes, and passes them on. **The function
     must treat those as an attacker's.**
 
-    Unless the call was enabled and delegated with these arguments before the fork, the reader runs the function itself.
+    Delegate a call before you pass it to `start_reader`. If a reader wasn't started with the call and these arguments,
+    it runs the function itself.
     """
     handler = _Handler(function, arguments)
     _handlers[call] = handler
@@ -138,8 +131,6 @@ def delegate(call: RootCall, function: Callable[..., _T], *arguments: object) ->
     def stand_in(*record: bytes) -> _T:
         channel = _process.channel
         if channel is None or channel.offered.get(call) != handler:
-            return function(*arguments, *record)
-        if _process.is_opening and call not in PRINTING:  # this reader is still root, but has no terminal
             return function(*arguments, *record)
         result: _T = channel.call(call, b"".join(record))
         return result
@@ -154,7 +145,7 @@ def delegated(call: RootCall) -> Callable[[Callable[..., _T]], Callable[..., _T]
 
 @contextmanager
 def read_without_root(late_imports: Sequence[str]) -> Iterator[None]:
-    """Within the block, root's first connection to the agent starts a reader, which exits at the end of the block.
+    """Within the block, root needs a reader to query the agent. That reader exits at the end of the block.
     `late_imports` are the modules that it may load on demand."""
     _process.needs_reader = _is_root()
     _process.late_imports = late_imports
@@ -170,29 +161,26 @@ def keep_root() -> None:
     _process.needs_reader = False
 
 
-@contextmanager
-def drop_root_after_opening() -> Iterator[None]:
-    """Fork, run the block as root in the child, and then drop the child's privileges. The rest of the command runs in
-    that child, which is called the reader.
+def needs_reader() -> bool:
+    """Return whether this process is root, and has to start a reader before it queries the agent."""
+    return _process.needs_reader
 
-    The parent never enters the block, and raises SystemExit once the reader has finished. If this command needs no
-    reader, or has one already, the block simply runs.
+
+def start_reader(*calls: RootCall) -> None:
+    """Fork, and return in the child, the reader, once that has dropped root. The parent serves FOR_EVERY_COMMAND and
+    these `calls`, and raises SystemExit when the reader has finished.
+
+    Raises UserError if the fork fails, and RuntimeError if one of the `calls` has not been delegated yet.
     """
-    if not _process.needs_reader:
-        yield
-        return
+    for call in calls:
+        if call not in _handlers:
+            raise RuntimeError(f"{call.name} must be delegated before root is dropped")
 
-    _process.needs_reader = False
-    fork = _fork(_process.late_imports, _enabled)
+    fork = _fork(_process.late_imports, (*FOR_EVERY_COMMAND, *calls))
     if not fork.is_child:
         sys.exit(fork.child_exit_status)
-
-    _process.is_opening = True  # makes delegated functions run in this process, which is still root
-    try:
-        yield
-    finally:
-        _drop_root()
-        _process.is_opening = False
+    _drop_root()
+    _process.needs_reader = False
 
 
 def call_in_reader(function: Callable[[], bytes], *calls: RootCall) -> bytes:

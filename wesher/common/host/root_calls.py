@@ -1,6 +1,6 @@
 """Everything that a reader (reader.py) can ask of root's process.
 
-A reader may have been taken over by the agent, so root only serves the calls that the command has enabled. Those in
+A reader may have been taken over by the agent, so root only serves the calls that the command has named. Those in
 WITH_RECORD take bytes from the reader. The others have all their arguments from before the fork.
 """
 
@@ -57,8 +57,6 @@ FOR_PINGS: Final = (RootCall.PING, RootCall.LIST_PING_VERSIONS, RootCall.DESCRIB
 
 FOR_DIAGNOSIS: Final = (*FOR_PINGS, RootCall.LOOK_UP_PORT, RootCall.LIST_INPUT_CHAINS, RootCall.IS_UFW_ENABLED)
 """To test tunnels, and to say whether this host's firewall is why one doesn't work."""
-
-FOR_CHECKUP: Final = (*FOR_DIAGNOSIS, RootCall.INSPECT_HOST)
 
 FOR_DEVICES: Final = (*FOR_DIAGNOSIS, RootCall.SAMPLE_GUESTS, RootCall.READ_GUESTS_PORT)
 """To watch one of this node's guests."""

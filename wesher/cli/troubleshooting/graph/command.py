@@ -7,7 +7,7 @@ import json
 import click
 
 from wesher.admin.control.command_answers import GraphReport
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
 from wesher.cli.troubleshooting.graph.dot import format_graph_as_dot
@@ -31,6 +31,7 @@ def graph(*, as_json: bool, form: str, daemon: Daemon) -> None:
     few seconds. Needs root or the agent's group."""
     if as_json and form != "text":
         raise click.UsageError("--json cannot be used with --format; pass only one of them")
+    drop_root(daemon)
     answer = daemon.get(GraphReport)
     if as_json:
         click.echo(json.dumps(to_json(answer), indent=2))

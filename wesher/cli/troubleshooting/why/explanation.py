@@ -14,15 +14,12 @@ from wesher.admin.diagnosis.question import Examination, examine_path
 from wesher.admin.diagnosis.steps import find_cause, format_steps
 from wesher.cli.terminal import render, show, show_text
 from wesher.common.findings import STEP_STATES, Finding, Severity
-from wesher.common.host.reader import enable
-from wesher.common.host.root_calls import FOR_DEVICES, RootCall
 from wesher.common.output.messages import ProblemFound
 from wesher.common.wording.faults import Diagnosis
 
 
 def show_why(daemon: Daemon, node: str, other: str | None, *, as_json: bool) -> None:
     """Examine the path to `node`, and print its steps. Exits with status 4 if one is broken."""
-    enable(*FOR_DEVICES, RootCall.LIST_GUESTS, RootCall.READ_INGRESS)
     refusals = describe_recent_refusal(daemon.interface, node.partition(":")[0])  # before root is dropped
     examination = examine_path(daemon, node, other)
     cause = find_cause(examination.steps)

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from wesher.admin.control.answers import ListedPeer, NodeStatus
-from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.admin.diagnosis.paths import describe_path
 from wesher.admin.diagnosis.proof import Proof, prove_tunnels
 from wesher.admin.diagnosis.targets import try_direct_path
 from wesher.cli.terminal import show
-from wesher.common.host.reader import enable
 from wesher.common.host.root_calls import FOR_DIAGNOSIS
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.output.screen import progress
@@ -20,7 +19,7 @@ from wesher.common.wording.text import Name, abbreviate_list
 
 def show_pings(daemon: Daemon, node: str | None) -> None:
     """Test the tunnel to `node`, or all tunnels, and print the results. Raises ProblemFound if a node is silent."""
-    enable(*FOR_DIAGNOSIS)
+    drop_root(daemon, *FOR_DIAGNOSIS)
     status = daemon.get(NodeStatus)
     if node:
         with progress("looking for a direct path"):
