@@ -20,6 +20,7 @@ from tests.lab.lab import wesher_command
 from tests.lab.mesh import managed_names, rename, send, start, status
 from tests.lab.namespaces import inside
 from tests.lab.owned_daemons import OWNED, OWNER, approve, start_approved, start_signed
+from tests.lab.processes import find_helper
 from tests.lab.requirements import HAS_LASTING_TABLES, needs_lasting_tables
 from wesher.common.host.nftables import NETLINK_NETFILTER
 from wesher.common.output.messages import CommandError
@@ -58,7 +59,8 @@ def test_the_rules_follow_a_join_raise_no_alarm_and_end_with_the_node(lab: Lab) 
     until(lambda: web.ping("db1") and other.ping("db1"), 30, "the tunnels work")
 
     assert [find_open_ports(node, database) for node in (web, other)] == [{5432}, set()]
-    assert [count_netfilter_sockets(daemon.pid) for daemon in (ruled, plain)] == [1, 0]
+    assert [count_netfilter_sockets(daemon.pid) for daemon in (ruled, plain)] == [0, 0]
+    assert [count_netfilter_sockets(find_helper(daemon.pid)) for daemon in (ruled, plain)] == [4, 3]  # 3 as the keeper
     assert "access rules: web*:5432" in database.wesher("status").stdout.splitlines()
     assert why(web, "db1:22").text == "the access rules of db1 do not allow web1 to reach port 22"
     assert why(web, "db1:5432").text == expect_cause(Fault.SERVICE_REFUSES, name="db1", port=5432)

@@ -77,10 +77,11 @@ def test_an_idle_agent_makes_few_system_calls(make_lab: Callable[[int], Lab], si
 @pytest.mark.root
 def test_wireguard_go_gets_many_peers_with_each_request() -> None:
     with HelperMachine() as machine:
-        helper = machine.ensure_helper("--overlay-net", "10.64.0.0/10", "--max-peers", "1000")
+        machine.ensure_helper("--overlay-net", "10.64.0.0/10", "--max-peers", "1000")
+        _, helper = machine.list_pids()
         wanted = members(1000, "many", "10.64.0.0/10")
         with closing(machine.connect(At.ADDRESSED)) as agent:
-            assert 0 < trace([helper.pid], lambda: agent.set(wanted), "--trace=sendto").count('"set=1') <= 20
+            assert 0 < trace([helper], lambda: agent.set(wanted), "--trace=sendto").count('"set=1') <= 20
             agent.set([])
 
 

@@ -240,7 +240,8 @@ STAGES: dict[str, Callable[[Node, Daemon], object]] = {
     "its log process runs": lambda node, daemon: has_child(daemon, "-v"),
     "the link is made": lambda node, daemon: INTERFACE in node.links(),
     "the agent is started": lambda node, daemon: has_child(daemon, "wesher.agent"),
-    "it has become the helper": lambda node, daemon: main_is(daemon, "wesher.warden"),
+    "the helper is started": lambda node, daemon: has_child(daemon, "privhelper"),
+    "it has become the warden": lambda node, daemon: main_is(daemon, "wesher.warden"),
     "the control socket is made": lambda node, daemon: (node.inside.root / "run/wesher/wgoverlay.sock").exists(),
     "the address is set": lambda node, daemon: overlay_addresses(node),
     "it joins somebody who is not there": lambda node, daemon: "could not join" in daemon.stderr_text(),
@@ -260,11 +261,11 @@ def bench() -> Iterator[Node]:
 )
 def test_a_signal_at_any_stage_of_a_start_leaves_no_trace(bench: Node, stage: str, number: int) -> None:
     """While Python starts, wesher does not decide how the process ends. Then the signal itself may end it. When the
-    process has become the helper, its exit status must be 0."""
+    process has become the warden, its exit status must be 0."""
     before = bench.hosts()
     daemon = start(bench, "--join", NOBODY)
     until(lambda: STAGES[stage](bench, daemon), 10, stage)
-    is_helper = main_is(daemon, "wesher.warden")
+    is_warden = main_is(daemon, "wesher.warden")
 
     daemon.signal(number)
 
@@ -273,7 +274,7 @@ def test_a_signal_at_any_stage_of_a_start_leaves_no_trace(bench: Node, stage: st
     until(lambda: not bench.inside.processes(), 2, "no process is left")
     assert before == bench.hosts()
     if stage != "started":
-        assert code in ((0,) if is_helper else (0, -number, 130)), daemon.stderr_text()
+        assert code in ((0,) if is_warden else (0, -number, 130)), daemon.stderr_text()
         assert "Traceback" not in daemon.stderr_text()
 
 
@@ -401,10 +402,10 @@ def test_an_ordinary_user_with_one_capability_can_run_wesher(make_lab: Callable[
     until(lambda: first.ping(str(here)) and second.ping(there), 5, "both ping each other")
     (line,) = complaints(daemon.stderr_text())
     assert line.startswith("wesher: warning: /etc/hosts cannot be opened (Permission denied)")
-    for pid, argv in {daemon.pid: ["helper"], **daemon.children()}.items():
+    for pid, argv in {daemon.pid: ["wesher.warden"], **daemon.children()}.items():
         fields = dict(line.split(":\t", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
         assert fields["Uid"].split() == [str(ORDINARY_UID)] * 4
-        is_privileged = "helper" in argv or "wesher.launcher.firewall.keeper" in argv
+        is_privileged = "privhelper" in argv
         assert int(fields["CapEff"], 16) == (1 << 12 if is_privileged else 0), argv
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(10) == 0

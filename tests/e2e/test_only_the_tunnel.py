@@ -9,7 +9,6 @@ the service, and its upgrade from an earlier release.
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -27,8 +26,8 @@ from tests.lab.installation import patch_package
 from tests.lab.layouts import Running
 from tests.lab.mesh import INTERFACE, await_mesh, public_key, start, start_mesh
 from tests.lab.owned_daemons import certify, publish
+from tests.lab.owned_table import delete_owned_table
 from tests.lab.owner import Owner
-from tests.lab.processes import all_of
 from tests.lab.requirements import needs_lasting_tables
 from tests.lab.split_layout import PREPARE, Split, start_agent, start_helper, start_split
 from wesher.common.wording.faults import Fault
@@ -256,10 +255,10 @@ def test_an_old_kernel_gets_its_rules_back_after_a_flush_and_reports_the_gap(mak
 
 
 @pytest.mark.cures("GUARD_GONE")
-def test_the_loss_of_the_keeper_is_reported(make_lab: Callable[[int], Lab]) -> None:
+def test_the_loss_of_the_owned_table_is_reported(make_lab: Callable[[int], Lab]) -> None:
     (node,) = make_lab(1).nodes
     (daemon,) = start_mesh([node])
-    os.kill(all_of(daemon)["keeper"], signal.SIGKILL)
+    delete_owned_table(node, daemon)
 
     until(lambda: findings(node), 10, "the check fails")
     assert_reports(str(findings(node)), Fault.GUARD_GONE)

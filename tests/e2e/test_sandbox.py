@@ -11,6 +11,7 @@ from tests.lab.installation import find_python
 from tests.lab.lab import wesher_command
 from tests.lab.layouts import Layout, Running
 from tests.lab.mesh import KEY_FILE, USERS, managed_names, start, states, status
+from tests.lab.processes import find_helper
 from wesher.launcher.sandbox import landlock
 
 pytestmark = pytest.mark.root
@@ -46,11 +47,13 @@ def in_a_container(*arguments: str) -> tuple[str, ...]:
 
 @pytest.mark.parametrize("layout", ["launched", "split"], indirect=True)
 @pytest.mark.parametrize(("mode", "expected"), [("strict", 1), ("available", 1), ("off", 0)])
-def test_agent_and_helper_run_in_the_given_sandbox_mode(layout: Layout, node: Node, mode: str, expected: int) -> None:
+def test_agent_warden_and_helper_run_in_the_given_sandbox_mode(
+    layout: Layout, node: Node, mode: str, expected: int
+) -> None:
     """Each has one seccomp filter. If there is no sandbox, the log says so."""
     running: Running = layout.start(node, "--sandbox", mode)
     until(lambda: status(node), 10, "the node is up")
-    assert [expected, expected] == [filters(running.pid), filters(running.agent_pid)]
+    assert [expected] * 3 == [filters(pid) for pid in (running.pid, find_helper(running.pid), running.agent_pid)]
     assert (expected == 0) == ("sandbox off" in running.stderr_text())
 
 
@@ -71,8 +74,10 @@ def test_the_mode_available_runs_without_landlock_and_logs_it(node: Node) -> Non
     node.write(KEY_FILE, b"AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n")
     running = node.start_program(*in_a_container("--sandbox=available"))
     until(lambda: status(node), 10, "the node is up")
-    assert filters(running.agent_pid) == 2  # one of the container, one of wesher
+    for pid in (running.agent_pid, running.pid, find_helper(running.pid)):
+        assert filters(pid) == 2  # one of the container, one of wesher
     until(lambda: "WARNING helper: sandbox without landlock" in running.stderr_text(), 5, "the log names landlock")
+    assert running.stderr_text().count("WARNING helper: sandbox without") == 1
 
 
 @pytest.mark.smoke

@@ -30,7 +30,7 @@ from tests.lab.mesh import (
     states,
     status,
 )
-from tests.lab.processes import capabilities, proc_status
+from tests.lab.processes import all_of, capabilities, proc_status
 from tests.lab.split_layout import (
     PREPARE,
     Split,
@@ -163,15 +163,22 @@ def test_a_node_leaves_the_mesh_if_helper_and_agent_are_stopped_together(pair: t
     assert has_only_a_bare_link(split.node, but_held={second.name})
 
 
-def test_the_next_helper_takes_over_the_tunnels_of_a_killed_one(pair: tuple[Split, Node]) -> None:
-    """The agent ends with the killed helper. No packet is lost, and key, peers, routes and names stay."""
+@pytest.mark.parametrize("victim", ["warden", "helper"])
+def test_the_next_helper_takes_over_the_tunnels_of_a_killed_one(pair: tuple[Split, Node], victim: str) -> None:
+    """The other two processes end with the killed one. No packet is lost, and key, peers, routes and names stay."""
     split, second = pair
     first = split.node
     before = data_plane(first)
     pinging = Pinging(first.start_program, managed_names(first)[second.name])
+    pids = all_of(split)
 
-    split.helper.signal(signal.SIGKILL)
+    os.kill(pids[victim], signal.SIGKILL)
 
+    assert split.helper.wait(5) == (-signal.SIGKILL if victim == "warden" else 1)
+    until(lambda: not command_line(pids["helper"]), 1, "the helper ends")
+    errors = [line.partition("ERROR helper: ")[2] for line in complaints(split.helper.stderr_text())]
+    assert errors == (["stopping, because the privileged process was killed by signal 9"] if victim == "helper" else [])
+    assert before == data_plane(first)
     until(lambda: not split.agent.alive(), 1, "the agent ends")
     assert split.agent.wait(1) == 1
     assert "the helper has exited" in split.agent.stderr_text()

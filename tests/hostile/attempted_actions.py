@@ -26,8 +26,8 @@ KILLED = "killed"
 
 STATE = "/var/lib/wesher"
 RUNTIME = "/run/wesher"
-HELPER = os.getppid()
-"""The pid of the helper, which is the agent's parent."""
+WARDEN = os.getppid()
+"""The pid of the warden, which is the agent's parent."""
 
 TCP_NOT_GRANTED = 5
 """A port on which a program listens in these tests."""
@@ -355,7 +355,7 @@ ATTEMPTS = {
         Attempt("read /etc/hostname", open_file("/etc/hostname"), DONE),
         Attempt("read /etc/passwd", open_file("/etc/passwd"), DONE),
         Attempt("check that a program exists", stat_file("/usr/bin/env"), DONE),
-        Attempt("check that the helper exists", stat_file(f"/proc/{HELPER}"), DONE),
+        Attempt("check that the warden exists", stat_file(f"/proc/{WARDEN}"), DONE),
         Attempt("make, fill, rename and remove state files", use_own_state_files, DONE),
         Attempt("read another instance's state file", open_file(f"{STATE}/another.json"), DONE),
         Attempt("remove a socket in the runtime directory", remove_file(f"{RUNTIME}/another.sock"), DONE),
@@ -386,7 +386,7 @@ ATTEMPTS = {
             )
         ),
         *(
-            Attempt(f"the helper's {name}", open_file(f"/proc/{HELPER}/{name}"), "EACCES")
+            Attempt(f"the warden's {name}", open_file(f"/proc/{WARDEN}/{name}"), "EACCES")
             for name in ("mem", "maps", "environ", "cmdline", "status", "fd", "fd/3", "fd/4", "exe", "ns/net", "task")
         ),
         Attempt("read through an existing link", open_file(f"{STATE}/link"), "EACCES"),
@@ -458,10 +458,10 @@ ATTEMPTS = {
         Attempt("run a descriptor", make_call("execveat", 4, b"", 0, 0, AT_EMPTY_PATH), KILLED),
         Attempt("fork", fork_child, KILLED),
         Attempt("start a thread", start_thread, KILLED),
-        Attempt("trace the helper", make_call("ptrace", PTRACE_SEIZE, HELPER, 0, 0), KILLED),
-        Attempt("read the helper's memory", make_call("process_vm_readv", HELPER, _VECTOR, 1, _VECTOR, 1, 0), KILLED),
-        Attempt("signal the helper", make_call("kill", HELPER, signal.SIGTERM), KILLED),
-        Attempt("a descriptor of the helper's process", make_call("pidfd_open", HELPER, 0), KILLED),
+        Attempt("trace the warden", make_call("ptrace", PTRACE_SEIZE, WARDEN, 0, 0), KILLED),
+        Attempt("read the warden's memory", make_call("process_vm_readv", WARDEN, _VECTOR, 1, _VECTOR, 1, 0), KILLED),
+        Attempt("signal the warden", make_call("kill", WARDEN, signal.SIGTERM), KILLED),
+        Attempt("a descriptor of the warden's process", make_call("pidfd_open", WARDEN, 0), KILLED),
         Attempt("become root", make_call("setresuid", 0, 0, 0), KILLED),
         Attempt("mount", make_call("mount", b"none", b"/tmp", b"tmpfs", 0, 0), KILLED),
         Attempt("create namespaces", make_call("unshare", CLONE_NEWUSER), KILLED),
@@ -474,7 +474,7 @@ ATTEMPTS = {
         Attempt("type into a terminal", make_call("ioctl", 1, TIOCSTI, _AT), KILLED),
         Attempt("become dumpable again", make_call("prctl", PR_SET_DUMPABLE, 1, 0, 0, 0), KILLED),
         Attempt("another sandbox", make_call("landlock_restrict_self", 3, 0), KILLED),
-        Attempt("let the kernel signal the helper", make_call("fcntl", 3, F_SETOWN, HELPER), KILLED),
+        Attempt("let the kernel signal the warden", make_call("fcntl", 3, F_SETOWN, WARDEN), KILLED),
         Attempt("a raw socket", open_socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP), KILLED),
         Attempt("a ping socket", open_socket(socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_ICMP), KILLED),
         Attempt(

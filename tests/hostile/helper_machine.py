@@ -30,7 +30,7 @@ from tests.lab.lab import wesher_command
 from tests.lab.mesh import AGENT_UID, INTERFACE, USERS, peer_keys, public_key
 from tests.lab.namespaces import ENV
 from tests.lab.owner import Owner
-from tests.lab.processes import DESCRIPTORS, descriptors, proc_status
+from tests.lab.processes import DESCRIPTORS, descriptors, find_helper, proc_status
 from tests.lab.split_layout import PREPARE, as_user, helper_socket, is_listening, start_wireguard
 from wesher.warden.protocol import Peer
 
@@ -76,10 +76,12 @@ class HelperMachine:
         self._options: tuple[str, ...] = ()
         self._lines_read = 0
         # The descriptors without a connected agent. With the kernel's WireGuard, generic netlink replaces the UAPI
-        # socket.
-        self._resting = DESCRIPTORS["split"]["helper"] - Counter(("seqpacket",))
+        # socket, and neither process has an end of wireguard-go's lifeline.
+        self._resting_warden = DESCRIPTORS["split"]["warden"] - Counter(("seqpacket",))
+        self._resting_helper = DESCRIPTORS["split"]["helper"]
         if self._kernel:
-            self._resting = self._resting + Counter(("netlink",)) - Counter(("unix",))
+            self._resting_warden -= Counter(unix=1)
+            self._resting_helper = self._resting_helper + Counter(netlink=1) - Counter(unix=2)
         self._rss = 0
         self._is_ready = False
         self._agents: list[HostileAgent] = []
@@ -244,21 +246,32 @@ class HelperMachine:
         """Return whether WireGuard has this peer."""
         return b64encode(peer.public_key).decode() in peer_keys(self.node)
 
+    def list_pids(self) -> tuple[int, int]:
+        """Return the host pids of the warden and the helper."""
+        return self.helper.pid, find_helper(self.helper.pid)
+
+    def read_memory(self) -> int:
+        """Return the memory of warden and helper together, in kB."""
+        return sum(int(proc_status(pid)["VmRSS"].split()[0]) for pid in self.list_pids())
+
     def assert_at_rest(self) -> None:
-        """Check that the helper has no more descriptors than at its start, and hardly more memory."""
+        """Check that warden and helper have no more descriptors than at their start, and hardly more memory."""
         self._await_rest()
-        rss = int(proc_status(self.helper.pid)["VmRSS"].split()[0])
+        rss = self.read_memory()
         self._rss = self._rss or rss
         assert rss <= self._rss + MAX_GROWTH, f"{rss} kB, {self._rss} kB at first"
 
     def _await_rest(self) -> None:
-        pid = self.helper.pid
-        for_names = "/etc/hosts", "held names", "inotify", "count of removals"
-        resting = self._resting - Counter(for_names if "--no-etc-hosts" in self._options else ())
-        resting += Counter((REVOKED_KEYS,) if "--owner" in self._options else ())
-        resting += Counter(("netlink",) if "--allow" in self._options else ())
-        resting += Counter(("/etc/resolv.conf", "inotify") if "--accept-routes" in self._options else ())
-        until(lambda: descriptors(pid) == resting, 10, "the helper's descriptors are those it began with")
+        warden, helper = self.list_pids()
+        for_names = "held names", "inotify", "count of removals"
+        wardens = self._resting_warden - Counter(for_names if "--no-etc-hosts" in self._options else ())
+        wardens += Counter((REVOKED_KEYS,) if "--owner" in self._options else ())
+        wardens += Counter(("/etc/resolv.conf", "inotify") if "--accept-routes" in self._options else ())
+        until(lambda: descriptors(warden) == wardens, 10, "the warden's descriptors are those it began with")
+
+        helpers = self._resting_helper - Counter(("/etc/hosts",) if "--no-etc-hosts" in self._options else ())
+        helpers += Counter(("netlink",) if "--allow" in self._options else ())
+        assert descriptors(helper) == helpers
 
 
 def assert_unharmed(before: HostState, after: HostState) -> None:

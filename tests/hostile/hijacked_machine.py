@@ -10,6 +10,7 @@ import json
 import os
 import select
 import time
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -26,7 +27,7 @@ from tests.lab import Daemon, Lab, bound, until
 from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_python, patch_package
 from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS
-from tests.lab.processes import descriptors
+from tests.lab.processes import descriptors, find_helper
 from wesher.warden.protocol import Topic
 
 HERE: Final = Path(__file__).parent
@@ -123,9 +124,9 @@ class HijackedMachine:
         self.agent_pid: int | None = None
         assert self.give_order({"attempt": "read /etc/hostname"}) == "done", self.wesher.stderr_text()
         self.agent_pid = next(pid for pid, argv in self.wesher.children().items() if MODULE in argv)
-        # Until the helper has answered, its process may still be the launcher, with other descriptors.
+        # Until the warden has answered, its process may still be the launcher, with other descriptors.
         self.agent().read(Topic.LANS)
-        self.at_rest = self.mesh_state(), descriptors(self.wesher.pid)
+        self.at_rest = self.mesh_state(), self._list_descriptors()
         return self.wesher
 
     def end(self) -> None:
@@ -170,9 +171,12 @@ class HijackedMachine:
         self.node.write(f"{RUNTIME}/another.sock", b"")
 
     def assert_at_rest(self) -> None:
-        """Check that the host and the helper are in the same state as when the agent started."""
+        """Check that the host, the warden and the helper are in the same state as when the agent started."""
         assert self.wesher.alive(), self.wesher.stderr_text()
-        assert self.at_rest == (self.mesh_state(), descriptors(self.wesher.pid))
+        assert self.at_rest == (self.mesh_state(), self._list_descriptors())
+
+    def _list_descriptors(self) -> list[Counter[str]]:
+        return [descriptors(pid) for pid in (self.wesher.pid, find_helper(self.wesher.pid))]
 
     def mesh_state(self) -> MeshState:
         """Return the state of the mesh on this host. Check that nothing of the operator has changed since the start."""

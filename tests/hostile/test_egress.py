@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -14,7 +12,7 @@ from tests.lab.faults import assert_reports
 from tests.lab.installation import patch_package
 from tests.lab.lab import wesher_command
 from tests.lab.mesh import AGENT_UID, await_mesh, start, status
-from tests.lab.processes import all_of
+from tests.lab.owned_table import delete_owned_table
 from tests.lab.split_layout import Split, as_user, start_agent, start_helper, start_split, start_wireguard
 from wesher.common.wording.faults import Fault
 
@@ -102,7 +100,7 @@ def test_by_hand_the_table_survives_a_flush_and_then_a_crash_until_the_node_leav
     until(lambda: status(node), 20, "up")
     node.run("nft", "flush", "ruleset")
     assert not can_send_locally(node, AGENT_UID)
-    until(lambda: "wesher-egress" in node.run("nft", "list", "tables").stdout, 5, "the keeper has restored its copy")
+    until(lambda: "wesher-egress" in node.run("nft", "list", "tables").stdout, 5, "the helper has restored its copy")
     daemon.kill()
     assert not can_send_locally(node, AGENT_UID)
     node.run("ip", "link", "delete", "wgoverlay", check=False)  # the kernel's WireGuard stays
@@ -127,9 +125,9 @@ def test_a_saved_copy_blocks_no_new_port_and_the_loss_of_the_table_is_reported(l
     node.run(*as_user(AGENT_UID), "/usr/bin/python3", "-Ic", dial)
     assert check(node) == ""
 
-    os.kill(all_of(split)["keeper"], signal.SIGKILL)
+    delete_owned_table(node, split)
     node.run("nft", "-f", "/run/saved.nft")
-    until(lambda: can_send_locally(node, AGENT_UID), 5, "the keeper's table is gone too")
+    until(lambda: can_send_locally(node, AGENT_UID), 5, "the helper's table is gone too")
     assert_reports(check(node), Fault.AGENT_NOT_CONFINED)
     in_container = node.run(*as_user(AGENT_UID), wesher_command(), "status", "--check", check=False)
     assert_reports(in_container.stdout, Fault.AGENT_NOT_CONFINED)

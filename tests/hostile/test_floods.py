@@ -15,7 +15,6 @@ from tests.hostile.hostile_agent import READ_PEERS, At, ConnectionClosed, Hostil
 from tests.hostile.invented_members import ALPHA, BETA, members
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab import until
-from tests.lab.processes import proc_status
 from wesher.agent.helper.client import PinnedPolicy, encode_request
 from wesher.common.host.wireguard import parse_peers
 from wesher.warden.protocol import Op, Topic
@@ -27,19 +26,14 @@ UNREAD_REQUESTS = 5_000
 """Requests that are sent without reading replies. This is far more than the sockets can store."""
 
 
-def read_memory(machine: HelperMachine) -> int:
-    """Return the helper's memory in kB."""
-    return int(proc_status(machine.helper.pid)["VmRSS"].split()[0])
-
-
 def repeat_without_growth(machine: HelperMachine, act: Callable[[], object], rounds: int) -> None:
     """After a quarter of the rounds, the helper's memory must not grow any more."""
     before = 0
     for number in range(rounds):
         act()
         if number == rounds // 4:
-            before = read_memory(machine)
-    assert read_memory(machine) <= before + 1024
+            before = machine.read_memory()
+    assert machine.read_memory() <= before + 1024
 
 
 def send_until_closed(agent: HostileAgent) -> ConnectionClosed:

@@ -40,10 +40,10 @@ demo: you are now root in node1. Try these, and type `exit` to take the mesh dow
 """
 
 ROLES = {
-    "privhelper": ("helper", "checks requests, and sets peers, routes and names"),
+    "wesher.warden": ("warden", "checks the agent's requests"),
+    "privhelper": ("helper", "sets peers, routes and names"),
     "wesher.agent": ("agent", "talks to the network"),
     "wireguard-go": ("wireguard-go", "runs the tunnels if the kernel can't"),
-    "wesher.launcher.firewall.keeper": ("keeper", "holds the firewall rules, as systemd would"),
     "cat": ("log writer", "writes the log, so the others hold no terminal"),
     "sh": ("log shell", "restarts the log writer"),
 }

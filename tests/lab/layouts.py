@@ -15,7 +15,7 @@ class Running(Protocol):
 
     @property
     def pid(self) -> int:
-        """Host pid of the helper."""
+        """Host pid of the warden, the main process."""
 
     @property
     def agent_pid(self) -> int:

@@ -113,6 +113,12 @@ def descriptors(pid: int) -> Counter[str]:
     return counts
 
 
+def find_helper(warden: int) -> int:
+    """Return the pid of the process with the capability, given that of the main process."""
+    (helper,) = (pid for pid, argv in children(warden).items() if "privhelper" in argv)
+    return helper
+
+
 def all_of(running: Running) -> dict[str, int]:
     """Return the host pid of each process of a node's wesher, by its role."""
     found = {"warden": running.pid, "agent": running.agent_pid, "wireguard-go": running.wireguard_pid}

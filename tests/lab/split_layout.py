@@ -17,7 +17,7 @@ from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_wireguard_go
 from tests.lab.lab import wesher_command
 from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, KEY_FILE
-from tests.lab.namespaces import command_line, is_asleep
+from tests.lab.namespaces import command_line, direct_children, is_asleep
 from wesher.common.config.options import HELPER_OPTIONS
 
 LISTENING = 0x10000  # __SO_ACCEPTCON, in the flags of /proc/net/unix
@@ -62,7 +62,7 @@ class Split:
 
     @property
     def pid(self) -> int:
-        """Host pid of the helper."""
+        """Host pid of the warden, the main process of the helper's service."""
         return self.helper.pid
 
     @property
@@ -160,11 +160,13 @@ def is_listening(daemon: Daemon, path: str) -> bool:
 
 
 def is_serving(helper: Daemon) -> bool:
-    """Return whether the launcher has become the helper, and that has nothing left to do.
+    """Return whether the launcher has become the warden, and neither that nor the helper has anything left to do.
 
     Neither the socket nor the link shows this, since the launcher sets them up before the routes and the sandbox.
     """
-    return "wesher.warden" in command_line(helper.pid) and is_asleep(helper.pid)
+    if "wesher.warden" not in command_line(helper.pid):
+        return False
+    return all(map(is_asleep, [*direct_children(helper.pid), helper.pid]))
 
 
 def option(arguments: Sequence[str], name: str) -> str | None:
