@@ -121,9 +121,12 @@ class PodmanMachine:
         """Return the content of a file. `path` is its path on the machine."""
         return self.node.run("cat", path).stdout
 
-    def proc_status(self, name: str) -> dict[str, str]:
-        """Return the fields of /proc/PID/status for a container's first process."""
-        lines = self.read(f"/proc/{self.pid(name)}/status").splitlines()
+    def proc_status(self, name: str, module: str = "") -> dict[str, str]:
+        """Return the fields of /proc/PID/status for a container's first process, or its child that runs `module`."""
+        pid = self.pid(name)
+        if module:
+            pid = int(self.node.run("pgrep", f"--parent={pid}", "--full", "--", f"-m {module} ").stdout)
+        lines = self.read(f"/proc/{pid}/status").splitlines()
         return {field: value.strip() for field, _, value in (line.partition(":") for line in lines)}
 
     def state(self, name: str) -> str:

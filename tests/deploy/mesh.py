@@ -110,6 +110,11 @@ def main_pid(machine: Machine, unit: str) -> int:
     return int(machine.run_ok("systemctl", "show", "--property", "MainPID", "--value", unit))
 
 
+def helper_pid(machine: Machine, unit: str = HELPER) -> int:
+    """Return the pid of the process with the capability. It is the only child of the service's main one, the warden."""
+    return int(machine.run_ok("pgrep", f"--parent={main_pid(machine, unit)}"))
+
+
 def public_key(machine: Machine) -> str:
     """Return the public key of the device."""
     return machine.run_ok("wg", "show", "wgoverlay", "public-key").strip()

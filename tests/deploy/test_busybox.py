@@ -12,6 +12,7 @@ from tests.deploy.busybox import ADD_USERS, make_busybox_system
 from tests.deploy.machine import MachineFactory, Result
 from tests.deploy.releases import ARCHITECTURE, NOW, ROOT, RUN, assert_one_error
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.processes import find_helper
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -91,7 +92,7 @@ def test_an_invited_host_joins_runs_only_the_releases_code_and_is_purged(hosts: 
     until(lambda: first.can_ping(invited) and invited.can_ping(first), 30, "they ping each other by name")
     until(lambda: invited.run("wesher status --check").status == 0, 30, "it has no complaints")
 
-    for pid in (daemon.pid, daemon.agent_pid, daemon.wireguard_pid):
+    for pid in (daemon.pid, find_helper(daemon.pid), daemon.agent_pid, daemon.wireguard_pid):
         assert {ROOT} == {path.partition(f"/{NOW}-1/")[0] for path in list_mapped_files(pid)}
         assert "Seccomp:\t2" in Path(f"/proc/{pid}/status").read_text()
 

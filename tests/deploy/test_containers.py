@@ -229,14 +229,21 @@ def test_any_user_in_the_agents_container_sees_the_mesh_but_not_its_key(
 def test_the_agents_container_has_no_capability_and_the_helpers_has_one(
     pair: tuple[PodmanMachine, PodmanMachine],
 ) -> None:
-    """The kernel refuses all changes of the network that the agent tries. It allows them for the helper."""
+    """The kernel refuses all changes of the network that the agent tries. It allows them for the helper, whose
+    warden has no capability, even as uid 0."""
     for machine, form in zip(pair, (LIKE_DOCKER, LIKE_PODMAN), strict=True):
-        agent, helper = machine.proc_status("agent"), machine.proc_status("helper")
+        agent = machine.proc_status("agent")
+        warden = machine.proc_status("helper")
+        helper = machine.proc_status("helper", "privhelper")
+        assert "\0wesher.warden\0" in machine.read(f"/proc/{machine.pid('helper')}/cmdline")
         assert [str(AGENT_UID)] * 4 == agent["Uid"].split() == agent["Gid"].split()
-        assert form.user.split(":")[:1] * 4 == helper["Uid"].split() == helper["Gid"].split()
+        for process in (warden, helper):
+            assert form.user.split(":")[:1] * 4 == process["Uid"].split() == process["Gid"].split()
         assert dict.fromkeys(SETS, 0) == {name: int(agent[name], 16) for name in SETS}
         assert form.capabilities == {name: int(helper[name], 16) for name in SETS}
-        for process in (agent, helper):
+        # Shrinking the bounding set takes CAP_SETPCAP, and with no_new_privs, that set gains a process nothing.
+        assert dict.fromkeys(SETS, 0) | {"CapBnd": NET_ADMIN} == {name: int(warden[name], 16) for name in SETS}
+        for process in (agent, warden, helper):
             assert ("1", "2", "2") == (process["NoNewPrivs"], process["Seccomp"], process["Seccomp_filters"])
 
         assert {"/var/lib/wesher", "/run/wesher", "/etc/hosts"} == select_own_mounts(mounts(machine, "agent"))
@@ -599,14 +606,17 @@ def test_one_container_can_run_the_launched_layout(machines: Callable[[int], lis
     start_single(second, "--join", first.node.address)
     await_mesh(first, second)
 
-    expected = {"wesher.agent": AGENT_UID} | dict.fromkeys(("-v", "wireguard-go", "keeper", "privhelper"), HELPER_UID)
+    expected = {"wesher.agent": AGENT_UID} | dict.fromkeys(
+        ("-v", "wireguard-go", "wesher.warden", "privhelper"), HELPER_UID
+    )
     found = {}
     for line in first.podman("top", "wesher", "huser", "args").stdout.splitlines()[1:]:
         uid, _, argv = line.partition(" ")
         found[next(word for word in expected if word in argv)] = uid
     assert {name: str(uid) for name, uid in expected.items()} == found
-    assert NET_ADMIN == int(first.proc_status("wesher")["CapEff"], 16)
-    assert 0 == int(first.proc_status("wesher")["CapBnd"], 16)
+    warden, helper = first.proc_status("wesher"), first.proc_status("wesher", "privhelper")
+    assert dict.fromkeys(SETS, 0) == {name: int(warden[name], 16) for name in SETS}
+    assert (NET_ADMIN, 0) == (int(helper["CapEff"], 16), int(helper["CapBnd"], 16))
 
     first.podman("stop", "--time=30", "wesher")
     until(
@@ -640,7 +650,7 @@ wait
 PHASES = {
     "Python starts": ("cmdline", "/python$"),
     "the launcher is loading": ("maps", "_prctl"),
-    "the launcher has made way": ("cmdline", "^(wesher.agent|privhelper)$"),
+    "the launcher has made way": ("cmdline", "^(wesher.agent|wesher.warden)$"),
 }
 
 

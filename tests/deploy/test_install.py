@@ -15,6 +15,7 @@ from tests.deploy.mesh import (
     PAIR,
     connect,
     count_lost_packets,
+    helper_pid,
     main_pid,
     overlay_address_of_peer,
     public_key,
@@ -67,8 +68,9 @@ def test_the_services_load_no_library_of_the_host(machine: Machine) -> None:
     assert machine.run("sh", "-c", "command -v python3 || command -v wireguard-go").out == ""
     start_pair(machine)
     start_peer(machine)
-    for unit in (*PAIR, "wesher-wireguard-go"):
-        maps = machine.run_ok("cat", f"/proc/{main_pid(machine, unit)}/maps")
+    processes = [(unit, main_pid(machine, unit)) for unit in (*PAIR, "wesher-wireguard-go")]
+    for unit, pid in (*processes, (HELPER, helper_pid(machine))):
+        maps = machine.run_ok("cat", f"/proc/{pid}/maps")
         code = set(re.findall(r"(?m)^\S+ r-xp .* (/\S+)$", maps))
         expected = "libc.so" if unit in PAIR else "wireguard-go"  # which is linked statically
         assert any(expected in path for path in code), unit

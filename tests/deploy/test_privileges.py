@@ -8,13 +8,14 @@ from typing import Final
 import pytest
 
 from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
-from tests.deploy.mesh import EVERY_FEATURE, connect
+from tests.deploy.mesh import EVERY_FEATURE, connect, helper_pid, main_pid
 from tests.deploy.releases import ROOT, on_each_debian
 from tests.lab import until
 from tests.lab.owner import Owner
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
+NET_ADMIN: Final = 1 << 12
 PORTS: Final = {653, 7946, 7947, 9586, 51820, 51821, 51822}
 
 PROBE: Final = """
@@ -69,13 +70,17 @@ def list_documented_root_units() -> set[str]:
     return set(re.findall(r"(?m)^\| `(wesher\S*\.service)`", section.partition("\n#")[0]))
 
 
+def read_status(machine: Machine, pid: int) -> dict[str, str]:
+    return dict(re.findall(r"(\w+):\t(.*)", machine.run_ok("cat", f"/proc/{pid}/status")))
+
+
 def find_privileged_listeners(machine: Machine) -> set[str]:
     """The kernel's WireGuard has no process, and systemd only keeps the agent's sockets without reading them."""
     sockets = machine.run_ok("ss", "--no-header", "--listening", "--numeric", "--processes", "--tcp", "--udp", "--raw")
     assert {int(line.split()[4].rpartition(":")[2]) for line in sockets.splitlines()} >= PORTS, sockets
     found = set()
     for pid in set(re.findall(r"pid=(\d+)", sockets)) - {"1"}:
-        process = dict(re.findall(r"(\w+):\t(.*)", machine.run_ok("cat", f"/proc/{pid}/status")))
+        process = read_status(machine, int(pid))
         ids = " ".join(process[name] for name in ("Uid", "Gid", "Groups")).split()
         if "0" in ids or int(process["CapPrm"], 16) or process["NoNewPrivs"] != "1":
             found.add(machine.run_ok("cat", f"/proc/{pid}/cmdline").replace("\0", " "))
@@ -94,6 +99,23 @@ def test_no_listener_is_root_and_only_the_units_that_are_documented_as_root_can_
     assert "systemd" in ways["wesher-mounts.service"], "the probe finds a way where there is one"
     root_units = {unit.replace("@lab", "") for unit, found in ways.items() if found}
     assert (listeners, root_units) == (set(), list_documented_root_units())
+
+
+@on_each_debian
+def test_no_process_that_reads_the_agents_bytes_has_a_capability(machine: Machine) -> None:
+    connect(machine)
+    machine.run_ok("sh", "-ec", EVERY_FEATURE, Owner().option)
+    for instance in ("", "@lab"):
+        agent = main_pid(machine, f"wesher{instance}")
+        warden = main_pid(machine, f"wesher-privhelper{instance}")
+        helper = helper_pid(machine, f"wesher-privhelper{instance}")
+        for pid, held in ((agent, 0), (warden, 0), (helper, NET_ADMIN)):
+            process = read_status(machine, pid)
+            sets = [int(process[name], 16) for name in ("CapPrm", "CapEff", "CapInh", "CapAmb")]
+            assert (sets, process["NoNewPrivs"], process["Seccomp"]) == ([held, held, 0, 0], "1", "2")
+
+        sockets = machine.run_ok("ss", "--no-header", "--all", "--processes", "--socket=unix_seqpacket")
+        assert [f"pid={pid}," in sockets for pid in (agent, warden, helper)] == [True, True, False]
 
 
 @on_each_debian

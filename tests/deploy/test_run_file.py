@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.deploy.machine import Machine, MachineFactory, Result, differences
-from tests.deploy.mesh import AGENT, PAIR, connect, main_pid, start_pair, status
+from tests.deploy.mesh import AGENT, PAIR, connect, helper_pid, main_pid, start_pair, status
 from tests.deploy.releases import LATER, NOW, ROOT, RUN, assert_one_error
 from tests.lab import until
 
@@ -185,8 +185,8 @@ def test_without_landlock_the_installed_service_starts_and_warns(factory: Machin
         connect(machine)
         machine.run_ok("systemctl", "start", AGENT)
         until(lambda: "sandbox without landlock" in machine.journal(), 10, "the log has the warning")
-        for unit in PAIR:
-            assert "Seccomp:\t2" in machine.run_ok("cat", f"/proc/{main_pid(machine, unit)}/status")
+        for pid in (*(main_pid(machine, unit) for unit in PAIR), helper_pid(machine)):
+            assert "Seccomp:\t2" in machine.run_ok("cat", f"/proc/{pid}/status")
 
 
 def test_without_systemd_sysusers_useradd_creates_the_users(fresh: Machine) -> None:

@@ -12,6 +12,7 @@ from tests.deploy.mesh import (
     AGENT,
     HELPER,
     count_lost_packets,
+    helper_pid,
     main_pid,
     overlay_address_of_peer,
     public_key,
@@ -47,10 +48,11 @@ def add_drop_in(machine: Machine, name: str) -> None:
 
 
 def read_privileges(machine: Machine, unit: str) -> str:
-    """Return the helper's users, capabilities and seccomp filters, and the owners and modes of what it writes."""
+    """Return both processes' users, capabilities and seccomp filters, and the owners and modes of what they write."""
     fields = "^(Umask|Uid|Gid|Groups|Cap...|NoNewPrivs|Seccomp.*):"
-    process = machine.run_ok("grep", "-E", fields, f"/proc/{main_pid(machine, unit)}/status")
-    return process + machine.run_ok(
+    files = [f"/proc/{pid}/status" for pid in (main_pid(machine, unit), helper_pid(machine, unit))]
+    processes = machine.run_ok("grep", "-hE", fields, *files)
+    return processes + machine.run_ok(
         "sh", "-c", "find /run/wesher-priv /var/lib/wesher-priv* -printf '%p %u:%g %m\n' | sort"
     )
 
@@ -77,7 +79,7 @@ def test_the_helper_of_each_mesh_ends_up_with_the_same_privileges_as_without_the
     helpers = (HELPER, "wesher-privhelper@lab.service")
     with_drop_in = [read_privileges(machine, unit) for unit in helpers]
     assert {machine.run_ok(*SHOW_INPUT, unit) for unit in helpers} == {"null\n"}
-    assert "/etc/hosts" in machine.run_ok("ls", "-l", f"/proc/{main_pid(machine, helpers[1])}/fd")
+    assert "/etc/hosts" in machine.run_ok("ls", "-l", f"/proc/{helper_pid(machine, helpers[1])}/fd")
 
     machine.run_ok(*LIST_DROP_INS, "-delete")
     machine.run_ok("systemctl", "daemon-reload")

@@ -67,13 +67,16 @@ def pings(node: Node, other: Node) -> bool:
 
 
 def assert_least_privilege(machine: PodmanMachine) -> None:
-    """Check the users, capabilities and seccomp filters of agent and helper."""
+    """Check the users, capabilities and seccomp filters of agent, warden and helper."""
     agent = machine.proc_status("agent")
-    helper = machine.proc_status("helper")
+    warden = machine.proc_status("helper")
+    helper = machine.proc_status("helper", "privhelper")
+    assert warden["Uid"] == helper["Uid"]
+    assert {0} == {int(warden[name], 16) for name in ("CapInh", "CapPrm", "CapEff", "CapAmb")}
     assert ([str(AGENT_UID)] * 4, [str(HELPER_UID)] * 4) == (agent["Uid"].split(), helper["Uid"].split())
     assert {0} == {int(agent[name], 16) for name in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")}
     assert [NET_ADMIN] * 3 == [int(helper[name], 16) for name in ("CapPrm", "CapEff", "CapBnd")]
-    assert [("1", "2")] * 2 == [(process["NoNewPrivs"], process["Seccomp"]) for process in (agent, helper)]
+    assert {("1", "2")} == {(process["NoNewPrivs"], process["Seccomp"]) for process in (agent, warden, helper)}
 
 
 def test_sidecars_make_a_mesh_on_the_kernels_wireguard() -> None:

@@ -20,7 +20,7 @@ from security.privileges.asked import cannot_ask, stopped
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.mesh import CLUSTER_KEY_TEXT, managed_names, peer_keys, start
 from tests.lab.owner import Owner
-from tests.lab.processes import descriptors, proc_status
+from tests.lab.processes import descriptors, find_helper, proc_status
 from tests.vm import services
 from tests.vm.services import AGENT, HELPER, SOCKET, get_property, journal, main_pid, public_key, run
 
@@ -65,9 +65,10 @@ def test_the_units_form_a_mesh_with_another_machine(peer: Node) -> None:
     assert status["node"]["backend"] == "kernel"
     assert status["problems"] == []
     assert services.wesher("key", "show").strip() == CLUSTER_KEY_TEXT
-    assert "/etc/hosts" in descriptors(main_pid(HELPER))
-    for number in (0, 1):
-        assert os.readlink(f"/proc/{main_pid(HELPER)}/fd/{number}") == "/dev/null"
+    warden = main_pid(HELPER)
+    assert "/etc/hosts" in descriptors(find_helper(warden))
+    for pid in (warden, find_helper(warden)):
+        assert [os.readlink(f"/proc/{pid}/fd/{number}") for number in (0, 1)] == ["/dev/null"] * 2
     assert get_property(HELPER, "StatusText") == "serving the agent"
     assert get_property(AGENT, "StatusText") == "in the mesh"
 
@@ -158,7 +159,11 @@ def test_systemd_keeps_the_socket_of_the_metrics_too(peer: Node) -> None:
 def test_no_ping_is_lost_while_the_helper_is_restarted_and_killed(peer: Node) -> None:
     """The next helper takes over the link with its key. An upgrade restarts the helper, too."""
     key, pinging = public_key(), Pinging(services.start_program, peer.name, every=0.2)
-    for replace in (lambda: run("systemctl", "restart", HELPER), lambda: os.kill(main_pid(HELPER), signal.SIGKILL)):
+    for replace in (
+        lambda: run("systemctl", "restart", HELPER),
+        lambda: os.kill(main_pid(HELPER), signal.SIGKILL),
+        lambda: os.kill(find_helper(main_pid(HELPER)), signal.SIGKILL),
+    ):
         helper = main_pid(HELPER)
         replace()
         until(lambda old=helper: main_pid(HELPER) not in (0, old) and services.is_active(AGENT), 20, "both are back")
@@ -205,13 +210,19 @@ def test_the_helper_restores_routes_that_a_network_manager_removes(peer: Node) -
 def test_the_running_units_have_only_the_documented_privileges(peer: Node) -> None:
     """The test checks users, capabilities, seccomp, descriptors, environment and landlock of the running processes."""
     users = {name: int(run("id", "-u", name)) for name in ("wesher", "wesher-priv")}
-    for unit, user, held in ((AGENT, "wesher", 0), (HELPER, "wesher-priv", NET_ADMIN)):
-        pid = main_pid(unit)
+    warden = main_pid(HELPER)
+    helper = find_helper(warden)
+    for pid, user, held, bounding_set in (
+        (main_pid(AGENT), "wesher", 0, 0),
+        (warden, "wesher-priv", 0, NET_ADMIN),  # shrinking that set takes CAP_SETPCAP, which the unit lacks
+        (helper, "wesher-priv", NET_ADMIN, NET_ADMIN),
+    ):
         for task in os.listdir(f"/proc/{pid}/task"):
             fields = proc_status(int(task))
             assert set(map(int, fields["Uid"].split())) == {users[user]}
             assert fields["Groups"].split() in ([], [run("id", "-g", user).strip()])
-            assert int(fields["CapEff"], 16) == int(fields["CapPrm"], 16) == int(fields["CapBnd"], 16) == held
+            assert int(fields["CapEff"], 16) == int(fields["CapPrm"], 16) == held
+            assert int(fields["CapBnd"], 16) == bounding_set
             assert int(fields["CapInh"], 16) == int(fields["CapAmb"], 16) == 0
             assert (fields["NoNewPrivs"], fields["Seccomp"]) == ("1", "2")
         environment = Path(f"/proc/{pid}/environ").read_text()
@@ -219,28 +230,29 @@ def test_the_running_units_have_only_the_documented_privileges(peer: Node) -> No
         if cannot_ask() is None:
             with stopped(pid) as process:
                 assert process.call("openat", -100, b"/usr/bin/env\0", os.O_RDONLY, 0) == -13  # landlock: EACCES
-    assert descriptors(main_pid(HELPER)) == Counter(
+    assert descriptors(helper) == Counter({"/dev/null": 2, "pipe": 1, "/etc/hosts": 1, "unix": 1, "netlink": 2})
+    assert descriptors(warden) == Counter(
         {
             "/dev/null": 2,
+            "pipe": 1,
             "seqpacket": 2,
-            "/etc/hosts": 1,
             "settings file": 1,
             "blocked addresses": 1,
             "held names": 1,
             "inotify": 1,
             "count of removals": 1,
-            "unix": 4,
-            "netlink": 3,
+            "unix": 5,
+            "netlink": 2,
         }
     )
 
 
 @pytest.mark.nightly
 def test_the_oom_killer_would_choose_an_ordinary_process_first(peer: Node) -> None:
-    """The units' sandboxes must not keep systemd from lowering the score. `cat` is far smaller than either process."""
+    """The units' sandboxes must not keep systemd from lowering the score. `cat` is far smaller than these processes."""
     ordinary = int(run("choom", "-n", "0", "cat", "/proc/self/oom_score"))
-    for unit in (AGENT, HELPER):
-        assert int(Path(f"/proc/{main_pid(unit)}/oom_score").read_text()) < ordinary
+    for pid in (main_pid(AGENT), main_pid(HELPER), find_helper(main_pid(HELPER))):
+        assert int(Path(f"/proc/{pid}/oom_score").read_text()) < ordinary
 
 
 def test_systemd_rates_the_exposure_of_the_units_as_low(peer: Node) -> None:
