@@ -1,4 +1,4 @@
-"""Measure the helper's CPU time and memory.
+"""Measure the helper's CPU time and memory, together with the warden's in the builds that have one.
 
 Everything is measured from outside, through /proc, while the real agent drives the helper. Builds can therefore be
 compared whatever their helper protocols are, and a change costs all the requests that the agent makes because of it.
@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from tests.lab import Lab, command_line, until
+from tests.lab import Lab, children, command_line, until
 from tests.lab.mesh import overlay_addresses
 from tests.lab.processes import all_of, proc_status
 from tests.tools.bench.crowd import Crowd
@@ -31,18 +31,19 @@ def measure_helper(program: Program, size: int, changes: int) -> Iterator[Result
         node, machine = lab.nodes
         crowd = Crowd(machine, node, size)
         program.prepare(node)
-        helper = start_for_crowd(program, node, size).pid
+        main = start_for_crowd(program, node, size).pid
         until(lambda: overlay_addresses(node), 20, "the helper has answered")
+        pids = list_warden_and_helper(main)
         time.sleep(AFTERMATH_S)
 
-        first_ms = measure_change(helper, crowd.meet, JOIN_S)
+        first_ms = measure_change(pids, crowd.meet, JOIN_S)
         departures_ms = []
         joins_ms = []
         with crowd.checking():
             for leaving, joining in zip(crowd.members[1 : changes + 1], crowd.spares, strict=False):
-                departures_ms.append(measure_change(helper, partial(crowd.leave, leaving)))
-                joins_ms.append(measure_change(helper, partial(crowd.join, joining), JOIN_S))
-        memory_mb = read_resident_memory(helper) / 1000
+                departures_ms.append(measure_change(pids, partial(crowd.leave, leaving)))
+                joins_ms.append(measure_change(pids, partial(crowd.join, joining), JOIN_S))
+        memory_mb = sum(map(read_resident_memory, pids)) / 1000
 
     for what, samples_ms in (("its first peers", [first_ms]), ("one join", joins_ms), ("one departure", departures_ms)):
         print(f"{what}: {', '.join(f'{ms:.1f}' for ms in samples_ms)} ms")
@@ -56,13 +57,18 @@ def pick_undisturbed(samples: Sequence[float]) -> float:
     return sorted(samples)[len(samples) // 3]
 
 
-def measure_change(pid: int, change: Callable[[], None], min_s: float = 0) -> float:
-    """Return the milliseconds of CPU time that a change costs a process."""
+def list_warden_and_helper(main: int) -> list[int]:
+    """Return the pids of both. In a build without a warden, the `main` process is the helper."""
+    return [main, *(pid for pid, argv in children(main).items() if "privhelper" in argv)]
+
+
+def measure_change(pids: Sequence[int], change: Callable[[], None], min_s: float = 0) -> float:
+    """Return the milliseconds of CPU time that a change costs the processes."""
     began = time.monotonic()
-    before_s = read_cpu_seconds(pid)
+    before_s = sum(map(read_cpu_seconds, pids))
     change()
     sleep_until(max(began + min_s, time.monotonic() + AFTERMATH_S))
-    return 1000 * (read_cpu_seconds(pid) - before_s)
+    return 1000 * (sum(map(read_cpu_seconds, pids)) - before_s)
 
 
 def measure_helper_start(program: Program) -> Iterator[Result]:
@@ -70,18 +76,21 @@ def measure_helper_start(program: Program) -> Iterator[Result]:
     with Lab(1) as lab:
         node = lab.nodes[0]
         running = program.start(node)
-        while "wesher.warden" not in command_line(running.pid):  # without a pause, because each millisecond counts
+        # Without a pause, because each millisecond counts.
+        while {"wesher.warden", "privhelper"}.isdisjoint(command_line(running.pid)):
             assert running.alive(), running.last_words(10)
         began = read_cpu_seconds(running.pid)
         until(lambda: overlay_addresses(node), 20, "the helper has answered")
-        answered = read_cpu_seconds(running.pid) - began
+        pids = list_warden_and_helper(running.pid)
+        answered = sum(map(read_cpu_seconds, pids)) - began
 
         until(lambda: "log process" in all_of(running) and running.agent_pid, 20, "all processes are there")
         log = all_of(running)["log process"]
         shell = int(proc_status(log)["PPid"])
         logging = read_proportional_memory(log) + read_proportional_memory(shell)
 
-        yield Result("memory of the helper with all libraries, MB", read_resident_memory(running.pid) / 1000, limit=18)
+        resident = sum(map(read_resident_memory, pids))
+        yield Result("memory of the helper with all libraries, MB", resident / 1000, limit=18)
         yield Result("memory of the log process and its shell, MB", logging / 1000, limit=3)
         yield Result("CPU time of the helper until it has an address, s", answered, limit=0.15)
 

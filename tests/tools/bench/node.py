@@ -25,7 +25,8 @@ PAIR_SETTLE_S = 3  # which two nodes have exchanged sooner
 
 MAX_VICTIMS = 3  # nodes that are killed in a mesh
 
-ROLES = ("wesher.agent", "privhelper", "keeper", "wireguard-go")  # as they appear in a process's arguments
+ROLES = ("wesher.agent", "wesher.warden", "privhelper", "keeper", "wireguard-go")
+"""As they appear in a process's arguments. An earlier release may have a keeper, and no warden."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ owners, which say whose keys count, and the revocation sources at which a node a
 `paths` chooses the path of each tunnel, judges whether a tunnel is silent, and plans and watches hole punching. Only
 unit tests judge its mutants, because the simulator takes seconds for each.
 
-`helper` is the helper's first tier, which protects the host from a hostile agent, along with its lifetime and schedule.
+`helper` is the warden's logic, which protects the host from a hostile agent, along with its lifetime and schedule.
 Only peers that the rules accept get a tunnel, no agent unblocks an address, and names are held.
 In this set, the tables of a module are rules, too."""
 
@@ -242,6 +242,7 @@ SETS: Final = {
     ),
     "helper": Rules(
         modules={
+            "privhelper.bounds": ALL,
             "wesher.warden.addressing": ALL,
             "wesher.warden.lifetime": ALL,
             "wesher.warden.mesh": ALL,

@@ -175,6 +175,7 @@ EVENTS: Final = (
     Event("restart", "restart of the agent", _stoppable_split, _restart_agent),
     Event("kill", "crash", _stoppable, _crash),
     Event("kill", "kill of the agent", _stoppable, _kill("agent")),
+    Event("kill", "kill of the warden", _stoppable, _kill("warden")),
     Event("kill", "kill of the helper", _stoppable, _kill("helper")),
     Event("kill", "kill of wireguard-go", _stoppable, _kill("wireguard-go")),
     Event("cut", "cut", _cuttable, _cut),

@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-CHECKED_PROGRAMS: Final = ("agent", "helper", "log process")
+CHECKED_PROGRAMS: Final = ("agent", "warden", "helper", "log process")
 """wireguard-go is measured too, but it belongs to another project."""
 
 MAX_GROWTH_KB: Final = 1024

@@ -16,6 +16,7 @@ ALWAYS: Final = ("stopped", "killed", "lives")
 ERRORS: Final = (
     ("could not join cluster, retrying in ", ALWAYS),  # the node started while it, or all others, were cut off
     ("stopping: ", ("killed",)),  # the helper of this agent was killed
+    ("stopping, because the privileged process was killed by signal 9", ("killed",)),
     ("wireguard-go has exited", ("killed",)),  # nothing is left that the helper could remove
     ("cannot remove everything: wireguard-go does not answer", ("killed",)),
     ("cannot remove everything: No such device", ("killed",)),

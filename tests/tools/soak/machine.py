@@ -23,6 +23,7 @@ from privhelper.bounds import Network
 from tests.lab import Daemon, Node, Router, bound, until, wesher_command
 from tests.lab.internet import attach
 from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS, rename, status
+from tests.lab.processes import find_helper
 from tests.lab.split_layout import (
     BOTH,
     HELPERS,
@@ -39,8 +40,9 @@ from tests.tools.soak.owner import NODE_KEY_FILE, MeshOwner
 LAUNCHED, SPLIT = "launched", "split"
 
 ENDS_WITH: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
-    LAUNCHED: {"helper": ("wesher",), "agent": ("wesher",), "wireguard-go": ("wesher",)},
+    LAUNCHED: dict.fromkeys(("warden", "helper", "agent", "wireguard-go"), ("wesher",)),
     SPLIT: {
+        "warden": ("helper", "agent"),
         "helper": ("helper", "agent"),
         "agent": ("agent",),
         "wireguard-go": ("wireguard-go", "helper", "agent"),
@@ -164,7 +166,7 @@ class SoakMachine:
         self._collect(("agent",), "stopped")
 
     def kill(self, program: str) -> None:
-        """Kill the helper, the agent or wireguard-go with SIGKILL, and wait for the programs that end with it."""
+        """Kill one of the `pids` with SIGKILL, and wait for the programs that end with it."""
         self.is_up = False
         os.kill(self.pids()[program], signal.SIGKILL)
         self._collect(ENDS_WITH[self.layout][program], "killed")
@@ -245,13 +247,15 @@ class SoakMachine:
     # --- processes
 
     def pids(self) -> dict[str, int]:
-        """Return the pids of helper, agent, wireguard-go and the launcher's log process, as the host sees them."""
-        if self.layout == SPLIT:
-            return {role: run.daemon.pid for role, run in self._runs.items()}
+        """Return the host pids of warden, helper, agent, wireguard-go and the launcher's log process."""
         daemon = self._main("helper")
+        helper = find_helper(daemon.pid)
+        if self.layout == SPLIT:
+            return {role: run.daemon.pid for role, run in self._runs.items()} | {"warden": daemon.pid, "helper": helper}
         logs = {pid for pid, argv in daemon.children().items() if argv == ["cat", "-v"]}
         return {
-            "helper": daemon.pid,
+            "warden": daemon.pid,
+            "helper": helper,
             "agent": daemon.agent_pid,
             "wireguard-go": daemon.wireguard_pid,
             **dict.fromkeys(["log process"] if logs else [], min(logs, default=0)),

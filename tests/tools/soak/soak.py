@@ -382,11 +382,12 @@ class Soak:
         latest = [g for g in self._growths if g.samples]
         most = {
             what: max((g.samples[-1].rss for g in latest if g.program == what), default=0) / 1024
-            for what in ("agent", "helper")
+            for what in ("agent", "warden", "helper")
         }
         self._say(
             f"minute {minute}: {sum(self.happened.values())} events; {away} away, {len(self.cut_off)} cut off; "
-            f"largest witness: agent {most['agent']:.1f} MB, helper {most['helper']:.1f} MB; "
+            f"largest witness: agent {most['agent']:.1f} MB, warden {most['warden']:.1f} MB, "
+            f"helper {most['helper']:.1f} MB; "
             f"{len(self._complaints())} complaints; load {os.getloadavg()[0]:.1f}"
         )
 
