@@ -6,15 +6,20 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from privhelper.access import commit
 from tests.hostile.local_services import DONE, METADATA, SERVICES, list_forbidden, make_attack
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.faults import assert_reports
 from tests.lab.installation import patch_package
 from tests.lab.lab import wesher_command
 from tests.lab.mesh import AGENT_UID, await_mesh, start, status
+from tests.lab.namespaces import inside
 from tests.lab.owned_table import delete_owned_table
 from tests.lab.split_layout import Split, as_user, start_agent, start_helper, start_split, start_wireguard
+from wesher.common.host import nftables
+from wesher.common.host.nftables import TableFlag
 from wesher.common.wording.faults import Fault
+from wesher.launcher.firewall.names import name_lasting_table
 
 pytestmark = pytest.mark.root
 
@@ -127,7 +132,11 @@ def test_a_saved_copy_blocks_no_new_port_and_the_loss_of_the_table_is_reported(l
 
     delete_owned_table(node, split)
     node.run("nft", "-f", "/run/saved.nft")
-    until(lambda: can_send_locally(node, AGENT_UID), 5, "the helper's table is gone too")
+    until(lambda: not can_send_locally(node, AGENT_UID), 5, "the helper has restored its copy")
+    lasting_table = name_lasting_table("wgoverlay")
+    with inside(node.inside), nftables.open_netfilter() as netfilter:  # an empty table looks fine to the helper
+        commit(netfilter, [nftables.delete_table(lasting_table), nftables.add_table(lasting_table, TableFlag(0))])
+    assert can_send_locally(node, AGENT_UID)
     assert_reports(check(node), Fault.AGENT_NOT_CONFINED)
     in_container = node.run(*as_user(AGENT_UID), wesher_command(), "status", "--check", check=False)
     assert_reports(in_container.stdout, Fault.AGENT_NOT_CONFINED)
