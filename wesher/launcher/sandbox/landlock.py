@@ -40,19 +40,23 @@ class Grants:
     """The actions that a sandbox allows.
 
         read         read files
+        browse       read files, and list directories
         execute      execute and read files
         write        read, create, write, rename and remove files
         remove       remove files
+        sockets      connect to Unix sockets
         tcp_ports    connect to these ports
         signals      send signals to processes outside the sandbox
 
-    The first four are paths, which include everything below them.
+    The first six are paths, which include everything below them.
     """
 
     read: Sequence[str] = ()
+    browse: Sequence[str] = ()
     execute: Sequence[str] = ()
     write: Sequence[str] = ()
     remove: Sequence[str] = ()
+    sockets: Sequence[str] = ()
     tcp_ports: Sequence[int] = ()
     signals: bool = False
 
@@ -82,9 +86,11 @@ def make_ruleset(grants: Grants) -> int:
     scopes = Scope.ABSTRACT_UNIX_SOCKET | (Scope.NONE if grants.signals else Scope.SIGNAL)
     rights = (
         (grants.read, _READ),
+        (grants.browse, _READ | AccessFS.READ_DIR),
         (grants.execute, _EXECUTE),
         (grants.write, _WRITE),
         (grants.remove, AccessFS.REMOVE_FILE),
+        (grants.sockets, AccessFS.RESOLVE_UNIX),
     )
 
     with Ruleset(handled_net=_TCP, scoped=scopes) as ruleset:
