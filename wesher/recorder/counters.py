@@ -36,7 +36,7 @@ from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import DNS_PORT
 from wesher.common.host import nftables as nft
 from wesher.common.host.nftables import Chain, Hook, RouteKey, State, Status, TableFlag
-from wesher.launcher.wireguard.access_table import list_own_ports, match_ping, match_reply
+from wesher.launcher.wireguard.access_matches import list_own_ports, match_ping, match_reply
 
 MAX_FLOWS_PER_SOURCE: Final = 1024
 """In each stage, between two readings. A set holds 65,535, so it takes many sources to crowd out another."""

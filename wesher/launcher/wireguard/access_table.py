@@ -33,8 +33,7 @@ tests/contract/access_table.nft has a sample of the result, as nft lists it.
 from __future__ import annotations
 
 import socket
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from hashlib import sha256
 from typing import Final, NamedTuple
 
@@ -42,7 +41,6 @@ from privhelper.access import commit
 from privhelper.bounds import Address, Network
 from privhelper.netlink import Change, Netlink, connect
 from wesher.common.config.guests import GuestAddress
-from wesher.common.config.options import DISCARD_PORT
 from wesher.common.config.patterns import NameIndex
 from wesher.common.config.ports import Ports
 from wesher.common.host import nftables as nft
@@ -54,6 +52,15 @@ from wesher.common.ranges import Ranges, merge_ranges
 from wesher.launcher.firewall.guard import FILTERED_MARK, MARKING_PRIORITY, list_own_addresses
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import untracked_flows
+from wesher.launcher.wireguard.access_matches import (
+    ANSWERS,
+    MAYBE_INBOUND,
+    REQUESTS,
+    Leg,
+    list_own_ports,
+    match_ping,
+    match_reply,
+)
 from wesher.launcher.wireguard.access_names import name_guest_set, name_set, name_table
 from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, TRUSTED_PREFIXES, is_lookalike
 from wesher.warden.options import Pinned
@@ -67,10 +74,6 @@ _IF_COPY_CHAIN: Final = "accept_if_copy "
 """An empty chain, to which the chains that drop or label packets jump first. In a saved copy of the table, it
 accepts everything; see `nft.add_twins`."""
 
-_MAYBE_INBOUND: Final = (1 << 127).to_bytes(16, sys.byteorder)
-"""The connection tracking label of flows that another node may have started, and that therefore get no replies from a
-tunnel. Unlike the mark, it is a bit that other firewalls don't overwrite or route by."""
-
 _SEND_BUFFER_BYTES: Final = 1 << 20
 """A transaction is one message, and the largest needs more than the default. The kernel grants at most twice
 net.core.wmem_max, which is usually 416 KiB."""
@@ -81,34 +84,6 @@ _MAX_RULES_PER_CHAIN: Final = 32
 _MAX_PORTS_IN_NAME: Final = 8
 
 _PAIR_TIMEOUT_MS: Final = 10_000
-
-_UDP_HEADER_BYTES: Final = 8
-
-
-class _Leg(NamedTuple):
-    """One direction of a flow that a peer has started, and where its packets have what the rules match."""
-
-    load_client: Callable[[Network], bytes]
-    load_server: Callable[[Network], bytes]
-    server_route: RouteKey
-    server_port: tuple[int, int]
-    ping_types: Mapping[int, int]  # by IP version
-
-
-_REQUESTS: Final = _Leg(
-    load_client=nft.load_source,
-    load_server=nft.load_destination,
-    server_route=RouteKey.DESTINATION,
-    server_port=nft.DESTINATION_PORT,
-    ping_types={4: 8, 6: 128},
-)
-_ANSWERS: Final = _Leg(
-    load_client=nft.load_destination,
-    load_server=nft.load_source,
-    server_route=RouteKey.SOURCE,
-    server_port=nft.SOURCE_PORT,
-    ping_types={4: 0, 6: 129},
-)
 
 
 def open_access_table(
@@ -276,14 +251,14 @@ def _list_chains(
     """Return the chains that every table has, with their rules. Those to which they jump are added to `parts`."""
     incoming_rules = [
         *_list_reply_rules(pinned),
-        *_list_admission_rules(_REQUESTS, pinned, cluster_port, admissions, parts),
+        *_list_admission_rules(REQUESTS, pinned, cluster_port, admissions, parts),
     ]
     outgoing_rules = [
         *_list_exemptions_from_answers(pinned),
-        *_list_admission_rules(_ANSWERS, pinned, cluster_port, admissions, parts),
+        *_list_admission_rules(ANSWERS, pinned, cluster_port, admissions, parts),
     ]
     labelling_rules = [
-        nft.match_output(pinned.interface) + conditions + nft.set_label(_MAYBE_INBOUND)
+        nft.match_output(pinned.interface) + conditions + nft.set_label(MAYBE_INBOUND)
         for conditions in untracked_flows.list_server_conditions()
     ]
     announcement = nft.match_input(pinned.interface) + nft.change_mark(FILTERED_MARK, is_set=True)
@@ -320,7 +295,7 @@ def _list_reply_rules(pinned: Pinned) -> Iterator[bytes]:
     # 1. The peer has address A, and we have B. The peer sends from A:22 to B's gossip port, as any node may.
     # 2. Our agent swaps the addresses, so that we have A, and the peer has B.
     # 3. The peer sends from B's gossip port to A:22. The kernel takes that for a reply to step 1, and lets it in.
-    yield nft.match_state(State.NEW) + nft.set_label(_MAYBE_INBOUND)
+    yield nft.match_state(State.NEW) + nft.set_label(MAYBE_INBOUND)
 
     yield match_reply() + nft.accept()
     for conditions in _list_icmp_errors(pinned):
@@ -329,7 +304,7 @@ def _list_reply_rules(pinned: Pinned) -> Iterator[bytes]:
 
 def _list_exemptions_from_answers(pinned: Pinned) -> list[bytes]:
     """Return the rules that accept every outgoing packet but a server's answers into a tunnel."""
-    is_own_flow = nft.match_direction(Direction.ORIGINAL) + nft.match_without_label(_MAYBE_INBOUND)
+    is_own_flow = nft.match_direction(Direction.ORIGINAL) + nft.match_without_label(MAYBE_INBOUND)
     return [
         nft.match_output(pinned.interface, Comparison.NOT_EQUAL) + nft.accept(),
         is_own_flow + nft.accept(),
@@ -340,7 +315,7 @@ def _list_exemptions_from_answers(pinned: Pinned) -> list[bytes]:
 
 
 def _list_admission_rules(
-    leg: _Leg,
+    leg: Leg,
     pinned: Pinned,
     cluster_port: int,
     admissions: _Admissions,
@@ -386,12 +361,6 @@ def _split_up(rules: Sequence[bytes], parts: list[Chain]) -> Iterator[bytes]:
         yield nft.jump(name)
 
 
-def match_reply() -> bytes:
-    """Return the conditions for a reply in a flow that this side is known to have started."""
-    is_reply = nft.match_state(State.ESTABLISHED) + nft.match_direction(Direction.REPLY)
-    return is_reply + nft.match_without_label(_MAYBE_INBOUND)
-
-
 def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
     """Yield the conditions under which an ICMP error is accepted.
 
@@ -428,23 +397,7 @@ def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
             yield is_related + nft.match_icmp(subnet) + is_in_subnet
 
 
-def match_ping(overlay: Network, leg: _Leg = _REQUESTS) -> bytes:
-    return nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, leg.ping_types[overlay.version])
-
-
-def list_own_ports(cluster_port: int, wireguard_port: int, leg: _Leg = _REQUESTS) -> Iterator[bytes]:
-    """Yield the conditions for the flows that any node may start."""
-    is_tcp = nft.match_protocol(socket.IPPROTO_TCP)
-    is_udp = nft.match_protocol(socket.IPPROTO_UDP)
-    yield is_tcp + nft.match_field(leg.server_port, cluster_port)
-    yield is_udp + nft.match_field(leg.server_port, cluster_port)
-    yield is_udp + nft.match_field(leg.server_port, wireguard_port)
-    # Other nodes test their tunnel with an empty datagram, and reset it unless the kernel answers (tunnel_silence.py).
-    is_empty = nft.match_field(nft.UDP_LENGTH, _UDP_HEADER_BYTES)
-    yield is_udp + nft.match_field(leg.server_port, DISCARD_PORT) + is_empty
-
-
-def _admit(leg: _Leg, pinned: Pinned, set_name: str, target: Target) -> Iterator[bytes]:
+def _admit(leg: Leg, pinned: Pinned, set_name: str, target: Target) -> Iterator[bytes]:
     """Yield the nftables rules that let the addresses in a set reach the `target`."""
     overlay = pinned.overlay_net
     conditions = nft.match_family(overlay) + leg.load_client(overlay) + nft.look_up(set_name)
