@@ -172,6 +172,7 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.common.config.agent": "the launcher",
         "wesher.warden.configuration": "the launcher",
         "wesher.warden.reload": "root's file of new rules",
+        "wesher.common.host.confinement": "the launcher",
         "wesher.launcher.domain_handover": "root's own record of the split domains",
         "wesher.launcher.rival_domains": "systemd-networkd, and root's own record of other links' domains",
         "wesher.agent.helper.client": "the helper",

@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its
 
 OFFICE = "172.20.7.0/24"
 WAREHOUSE = "172.20.9.0/24"
+NFT_CALLS = f"{GATEWAY_DIR}/nft-calls"  # the watcher's sandbox lets it write nowhere else
 UNIT = Path(__file__).parents[2] / "dist/systemd/wesher-gateway-watch.service"
 
 FOREIGN_TABLES = """
@@ -73,21 +74,21 @@ def test_the_watcher_follows_legacy_rules_with_only_the_capabilities_of_its_unit
 def test_the_watcher_lists_only_tables_that_can_drop_packets_and_only_after_a_change_to_rules(gateway: Node) -> None:
     gateway.inside.nft(FOREIGN_TABLES)
     gateway.wesher("gateway", "--routes", OFFICE)
-    replace_nft(gateway, 'echo "$*" >>/run/nft-calls')
+    replace_nft(gateway, f'echo "$*" >>{NFT_CALLS}')
     gateway.start("gateway", "--watch")
     await_renewal(gateway)
     await_renewal(gateway)  # it has heard of its own table
 
-    gateway.write("/run/nft-calls", b"")
+    gateway.write(NFT_CALLS, b"")
     gateway.inside.nft("add element ip bans banned { 45.33.9.9 }")
     gateway.inside.ip("link add veth0 type veth peer name inner", "link set veth0 up", "link delete veth0")
     await_renewal(gateway)
     await_renewal(gateway)
-    assert gateway.read("/run/nft-calls") == b""
+    assert gateway.read(NFT_CALLS) == b""
 
     gateway.inside.nft("add rule ip filter FORWARD drop")
     until(lambda: read_verdict(gateway) is Fault.GATEWAY_BLOCKED, 10, "the new rule is noticed")
-    assert gateway.read("/run/nft-calls") == b"list table ip filter\n"
+    assert gateway.read(NFT_CALLS) == b"list table ip filter\n"
 
 
 def test_a_change_among_more_than_the_watcher_can_hear_is_not_lost(gateway: Node) -> None:

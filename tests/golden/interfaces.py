@@ -26,7 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.golden.formats import STATE, TOKENS, WIRE
 from wesher.admin.control import answers, command_answers
 from wesher.admin.diagnosis.checkup import Checkup
-from wesher.admin.guests.link import GuestTunnel
+from wesher.admin.guests.tunnels import GuestTunnel
 from wesher.agent.api.metrics import format_metrics
 from wesher.agent.mesh.peer_selection import make_refusal
 from wesher.cli.main import cli

@@ -11,15 +11,17 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing
 from functools import partial
 from ipaddress import ip_network
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from privhelper import rtnetlink
 from privhelper.bounds import Address, Network
 from privhelper.netlink import FAMILY, Netlink, attributes, connect
 from wesher.common.host.addresses import find_source_address
-from wesher.gateway.guests import Guest
 from wesher.warden import dumps
 from wesher.warden.dumps import read_addresses
+
+if TYPE_CHECKING:
+    from wesher.gateway.guests import Guest
 
 _SHORTEST_PREFIX_BITS: Final = 8
 _LINK_DOWN: Final = 0x10  # RTNH_F_LINKDOWN

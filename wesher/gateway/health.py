@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from ipaddress import ip_network
 from typing import Final
 
 from privhelper.bounds import Network
 from wesher.common.config.guests import GUESTS_INTERFACE
+from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S, VERDICTS_FILE, format_verdicts
 from wesher.common.wording.faults import Fault
+from wesher.gateway import state
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.exits import Exit, Exits, read_exits, read_uplinks
 from wesher.gateway.foreign_tables import ListingError
 from wesher.gateway.rules import Forwarding
-from wesher.gateway.system import is_forwarding, is_kubernetes_node
+from wesher.gateway.system import has_tables, is_forwarding, is_kubernetes_node
 
 _INTERNET: Final = ip_network("0.0.0.0/0")
 
@@ -140,3 +144,17 @@ def _find_outgoing_interfaces(
     if is_in_mesh or not interfaces:
         interfaces.update(overlay.interface for overlay in plan.guest_overlays)
     return frozenset(interfaces)
+
+
+@contextmanager
+def recording_verdicts(plan: Forwarding) -> Iterator[dict[tuple[str, Network], Fault]]:
+    """Yield verdicts for the block to fill in, and write them even if it fails. Once no table is left, delete them
+    along with the plan. The caller holds the lock."""
+    verdicts = dict.fromkeys(list_subnets(plan), Fault.GATEWAY_NOT_SET_UP)
+    try:
+        yield verdicts
+    finally:
+        state.write(VERDICTS_FILE, format_verdicts(verdicts, time.monotonic() + VERDICT_LIFETIME_S))
+    if not has_tables():
+        state.remove(VERDICTS_FILE)
+        state.remove(state.PLAN_FILE)

@@ -6,23 +6,19 @@ addresses to a file that everyone can read.
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Annotated, Final
 
-from privhelper.bounds import Network
 from wesher.common.config.options import parse_interface
+from wesher.common.host.files import open_regular_file
 from wesher.common.ipc.verdicts import GATEWAY_DIR
-from wesher.common.parsing.bounded_json import parse_json, to_json
+from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.parsing.fields import Address, MemberName, Subnet
-from wesher.common.wire.endpoint import is_private
-from wesher.common.wording.text import Name
-from wesher.gateway import state
-from wesher.gateway.guests import Guest
-from wesher.gateway.rules import Forwarding
 
 ROSTER_FILE: Final = f"{GATEWAY_DIR}/roster"
+
+_MAX_FILE_BYTES: Final = 1 << 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,39 +39,15 @@ class Roster:
     public_addresses: tuple[Address, ...] = ()
 
 
-def write_roster(plan: Forwarding) -> None:
-    """Write the file, or remove it if there are no guests. The caller holds the lock. Raises UserError."""
-    if not plan.guests:
-        state.remove(ROSTER_FILE)
-        return
-
-    added_by_hand = [guest for guest in plan.guests if not guest.is_from_file]
-    reach = dict.fromkeys(net for guest in added_by_hand for net in guest.reach)
-    roster = Roster(
-        guests=tuple((Name(guest.name), guest.address) for guest in plan.guests),
-        mesh=plan.guests_mesh or None,
-        name_server=plan.guests_address,
-        lans=tuple(filter(_is_lan, reach)),
-        added_by_hand=tuple(guest.address for guest in added_by_hand),
-        confined=tuple(guest.address for guest in plan.guests if _is_confined(guest)),
-        public_addresses=tuple(dict.fromkeys(entry.address for entry in plan.exit_filter.entries)),
-    )
-    state.write(ROSTER_FILE, json.dumps(to_json(roster)))
-
-
-def _is_lan(net: Network) -> bool:
-    return net.prefixlen > 0 and is_private(net[0]) and is_private(net[-1])
-
-
-def _is_confined(guest: Guest) -> bool:
-    return not guest.has_exit and (guest.is_from_file or all(map(_is_lan, guest.reach)))
-
-
 def read_roster() -> Roster:
     """Return the roster, which is empty without guests. Raises OSError, and ValueError if the file is damaged."""
-    return _parse(state.read(ROSTER_FILE) or "{}")
+    try:
+        with open(ROSTER_FILE, "rb", opener=open_regular_file) as file:  # the watcher may have planted a link
+            return _parse(file.read(_MAX_FILE_BYTES) or b"{}")
+    except FileNotFoundError:
+        return Roster()
 
 
 @lru_cache(maxsize=1)  # the recorder keeps reading the file, which may list a thousand guests
-def _parse(text: str) -> Roster:
-    return parse_json(text.encode(), Roster)
+def _parse(content: bytes) -> Roster:
+    return parse_json(content, Roster)

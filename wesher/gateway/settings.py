@@ -12,10 +12,9 @@ import glob
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 
 from privhelper.bounds import Network
-from wesher.common.config.options import GUESTS_FILE, NOBODY, Route, parse_access_rules, parse_interface
+from wesher.common.config.options import GUESTS_FILE, NOBODY, Route, parse_interface
 from wesher.common.config.settings import Settings
 from wesher.common.output.messages import UserError, warn
 from wesher.common.policy.exit_filter import ExitFilter
@@ -25,6 +24,7 @@ from wesher.common.service.systemd import NoUnit, has_systemd, read_service, sho
 from wesher.gateway.exit_filter import read_exit_filter
 from wesher.gateway.guests import read_claim, read_guests, read_link, read_port
 from wesher.gateway.rules import Forwarding, Overlay
+from wesher.gateway.running_rules import adopt_running_rules, parse_rules
 from wesher.gateway.state import read_plan
 from wesher.warden.options import AccessRule
 
@@ -102,30 +102,6 @@ def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | 
     )
 
 
-def adopt_running_rules(plan: Forwarding) -> Forwarding:
-    """Return the plan with the access rules of each mesh whose helper is running. Only guests need them."""
-    if not plan.guests:
-        return plan
-
-    overlays = []
-    for overlay in plan.overlays:
-        helper = find_helper(overlay.interface)
-        if helper is None:
-            overlays.append(overlay)
-        else:
-            rules = _parse_rules(helper.settings.get("allow", ""))
-            overlays.append(overlay._replace(access_rules=rules))
-    return replace(plan, overlays=overlays)
-
-
-def _parse_rules(text: str) -> tuple[AccessRule, ...]:
-    """Parse the value of --allow. An invalid one fails closed: it allows nobody."""
-    try:
-        return parse_access_rules(text) if text else ()
-    except ValueError:
-        return (NOBODY,)
-
-
 def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
     """Yield this host's meshes with their subnets, starting with that of wesher.service.
 
@@ -152,7 +128,7 @@ def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overl
     rules: tuple[AccessRule, ...] = (NOBODY,)  # unless the file can be read
     try:
         settings = instance.read_settings(None if mistakes is None else warn)
-        rules = _parse_rules(_read_allow_option(instance, settings))
+        rules = parse_rules(_read_allow_option(instance, settings))
         interface = settings.parse("interface")
         net = settings.parse("overlay-net")
         routes = settings.parse("routes") or ()

@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import os
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from privhelper.bounds import Network
 from wesher.common.config.options import GUESTS_FILE
 from wesher.common.host.files import read_text
 from wesher.common.host.programs import run_program
-from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S, VERDICTS_FILE, format_verdicts
 from wesher.common.output import messages
+from wesher.common.parsing.bounded_json import to_json
 from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import has_systemd
-from wesher.common.wording.faults import Fault
+from wesher.common.wire.endpoint import is_private
+from wesher.common.wording.text import Name
 from wesher.gateway import state
-from wesher.gateway.guests import read_claim
-from wesher.gateway.health import judge, list_subnets, read_plan_exits
+from wesher.gateway.guests import Guest, read_claim
+from wesher.gateway.health import judge, read_plan_exits, recording_verdicts
 from wesher.gateway.names import service as names
-from wesher.gateway.roster import ROSTER_FILE, write_roster
+from wesher.gateway.roster import ROSTER_FILE, Roster
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import apply_forwarding, has_tables
 from wesher.gateway.tables import Tables
@@ -66,15 +66,29 @@ def warn_and_start_services(outcome: Outcome) -> None:
     names.start_if_needed()
 
 
-@contextmanager
-def recording_verdicts(plan: Forwarding) -> Iterator[dict[tuple[str, Network], Fault]]:
-    """Yield verdicts for the block to fill in, and write them even if it fails. Once no table is left, delete them
-    along with the plan. The caller holds the lock."""
-    verdicts = dict.fromkeys(list_subnets(plan), Fault.GATEWAY_NOT_SET_UP)
-    try:
-        yield verdicts
-    finally:
-        state.write(VERDICTS_FILE, format_verdicts(verdicts, time.monotonic() + VERDICT_LIFETIME_S))
-    if not has_tables():
-        state.remove(VERDICTS_FILE)
-        state.remove(state.PLAN_FILE)
+def write_roster(plan: Forwarding) -> None:
+    """Write the roster, or remove it if there are no guests. The caller holds the lock. Raises UserError."""
+    if not plan.guests:
+        state.remove(ROSTER_FILE)
+        return
+
+    added_by_hand = [guest for guest in plan.guests if not guest.is_from_file]
+    reach = dict.fromkeys(net for guest in added_by_hand for net in guest.reach)
+    roster = Roster(
+        guests=tuple((Name(guest.name), guest.address) for guest in plan.guests),
+        mesh=plan.guests_mesh or None,
+        name_server=plan.guests_address,
+        lans=tuple(filter(_is_lan, reach)),
+        added_by_hand=tuple(guest.address for guest in added_by_hand),
+        confined=tuple(guest.address for guest in plan.guests if _is_confined(guest)),
+        public_addresses=tuple(dict.fromkeys(entry.address for entry in plan.exit_filter.entries)),
+    )
+    state.write(ROSTER_FILE, json.dumps(to_json(roster)))
+
+
+def _is_lan(net: Network) -> bool:
+    return net.prefixlen > 0 and is_private(net[0]) and is_private(net[-1])
+
+
+def _is_confined(guest: Guest) -> bool:
+    return not guest.has_exit and (guest.is_from_file or all(map(_is_lan, guest.reach)))

@@ -9,6 +9,8 @@ second. So the watcher only reads what the kernel has reported a change to, and 
     wesher's table, or the sysctl       restore it; backstop.py covers the gap          at once
     links, addresses or routes          bring the rules up to date, check the exits     within a budget (budget.py)
     other programs' rules               look for one that drops the packets             within a budget of its own
+
+The command execs this module, which enters the sandbox that launcher/watcher_process.py has prepared.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ import errno
 import resource
 import select
 import socket
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -24,7 +27,10 @@ from enum import Flag, auto
 from typing import Final
 
 from privhelper import netlink
+from wesher.common.host import selinux
+from wesher.common.host.confinement import read_confinement
 from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
+from wesher.common.host.signals import obey_stop_signals
 from wesher.common.output import messages
 from wesher.common.output.messages import UserError
 from wesher.gateway import state
@@ -33,13 +39,11 @@ from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.budget import Budget
 from wesher.gateway.exits import Exits
 from wesher.gateway.foreign_tables import NFTABLES, ListingError, read_legacy_tables
-from wesher.gateway.health import judge, list_flows, read_plan_exits
+from wesher.gateway.health import judge, list_flows, read_plan_exits, recording_verdicts
 from wesher.gateway.rules import TABLE, Forwarding
-from wesher.gateway.settings import adopt_running_rules
+from wesher.gateway.running_rules import adopt_running_rules
 from wesher.gateway.system import VERSIONS, apply_forwarding, is_forwarding, read_closed_interfaces
 from wesher.gateway.tables import Tables
-from wesher.gateway.upkeep import recording_verdicts
-from wesher.warden.host_networks import GROUPS
 
 _MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are
 _MAX_PAUSE_S: Final = 5.0
@@ -47,7 +51,9 @@ _REVIEW_INTERVAL_S: Final = 30.0  # for the few sysctls and files of whose chang
 _LISTING_RETRY_S: Final = 120.0  # a listing that fails has usually taken seconds of CPU time
 _MAX_DATAGRAMS: Final = 1000  # read in one round, which is more than a socket holds
 
-_SYSCTL_GROUPS: Final = 1 << 23 | 1 << 24  # RTNLGRP_IPV4_NETCONF, RTNLGRP_IPV6_NETCONF
+_NETWORK_GROUPS: Final = sum(1 << (group - 1) for group in (1, 5, 7, 8, 9, 11, 19, 24, 25))
+"""RTNLGRP_LINK, and for both IP versions the groups of addresses, routes, routing rules and sysctls (NETCONF)."""
+
 _HARMLESS: Final = (NFTABLES | 12, NFTABLES | 14, NFTABLES | 15)
 """A set has gained or lost elements, which foreign_rules.py doesn't look at, or a transaction is complete."""
 
@@ -211,7 +217,7 @@ def _wait_for_changes() -> Iterator[_Changed]:
     """
     with (
         netlink.connect(NETLINK_NETFILTER, NFTABLES_GROUP) as firewall,
-        netlink.connect(socket.NETLINK_ROUTE, GROUPS | _SYSCTL_GROUPS) as routing,
+        netlink.connect(socket.NETLINK_ROUTE, _NETWORK_GROUPS) as routing,
     ):
         changed = _Changed.NOTHING
         network_yielded_at = time.monotonic()
@@ -256,3 +262,23 @@ def _classify_firewall_changes(datagrams: Sequence[bytes] | None) -> _Changed:
             if message.kind not in _HARMLESS and _RECORDERS_TABLE not in message.body:
                 return _Changed.FIREWALL
     return _Changed.NOTHING
+
+
+def main() -> int:
+    """Enter the sandbox, watch, and return the exit status."""
+    confinement = read_confinement()
+    selinux.skip_denied_transitions()  # that lasts, and the sandbox wouldn't allow it
+    obey_stop_signals(is_daemon=False)
+    try:
+        confinement.enter()
+        watch()
+    except KeyboardInterrupt:
+        return 130
+    except OSError as error:
+        messages.error(f"the gateway cannot be watched: {error}")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from privhelper.bounds import Address
 from wesher.admin.connections.identities import Identities, Identity
-from wesher.admin.guests.link import GuestTunnel
+from wesher.admin.guests.tunnels import GuestTunnel
 from wesher.common.connections.entries import Connection, Gap, Visit, clip_rule
 from wesher.common.parsing.fields import read_address
 from wesher.gateway.roster import Roster
@@ -83,7 +83,7 @@ def list_visits(
     earlier: Mapping[str, GuestTunnel], tunnels: Mapping[str, GuestTunnel], roster: Roster
 ) -> Iterator[Visit]:
     """Yield an entry without times for each guest that has sent anything, even a keepalive, since the `earlier` look at
-    the `tunnels`, which are by public key."""
+    the `tunnels`."""
     guests = {str(address): (name, address) for name, address in roster.guests}
     confined = set(roster.confined)
     for key, tunnel in tunnels.items():

@@ -1,4 +1,4 @@
-"""The recorder's loop, and how it accounts for the time in which it didn't run.
+"""The recorder's readings, and how it accounts for the time in which it didn't run.
 
 systemd starts the recorder before the tunnels, stops it after them, and restarts it whenever the agent restarts. So it
 reads its settings only once; only the access rules and the guests can change while it runs. The time between two runs
@@ -11,8 +11,6 @@ is a gap, unless the last one has ended in good order, and either:
 from __future__ import annotations
 
 import os
-import select
-import signal
 import socket
 from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
@@ -23,99 +21,38 @@ from privhelper.netlink import Netlink, connect
 from wesher.admin.connections import files
 from wesher.admin.connections.files import Moment, State
 from wesher.admin.connections.identities import digest_rule, read_identities, read_own_guests
-from wesher.admin.guests.link import GuestTunnel, read_tunnels
+from wesher.admin.guests.tunnels import GuestTunnel
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.settings import Settings
-from wesher.common.connections.entries import Gap
+from wesher.common.connections.entries import Gap, Seen, Surroundings, Visit
 from wesher.common.host import clock
 from wesher.common.host.files import read_text
-from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.output import messages
-from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper_of_service
-from wesher.gateway.roster import ROSTER_FILE, Roster
-from wesher.launcher.sockets import store_socket, take_listen_fds
+from wesher.gateway.roster import Roster
 from wesher.recorder import surroundings
 from wesher.recorder.counters import Counters, Flow, Scope, Stage
+from wesher.recorder.guests import Lister
 from wesher.recorder.ledger import HOUR_S, AnyEntry, Ledger
 from wesher.recorder.reading import list_connections, list_visits
 from wesher.warden.dumps import HostAddress, read_addresses
-from wesher.warden.service_manager import ServiceManager
 
 READING_INTERVAL_S: Final = 10
 """This is how exact the times are, and how much a power cut can lose."""
 
-_FD_NAME: Final = "counters"
-
-
-def run_recorder(unit: str) -> None:
-    """Keep the record for the agent's `unit` until SIGTERM, with the settings in the environment. Raises UserError."""
-    instance = Instance.of_unit(unit)
-    manager = ServiceManager(os.environ)
-    stop_signals, wakeup = socket.socketpair()
-    wakeup.settimeout(0)
-    signal.set_wakeup_fd(wakeup.fileno())
-    signal.signal(signal.SIGTERM, lambda *_: None)
-
-    try:
-        settings = Settings(os.environ)
-        directory = files.locate_record(instance)
-
-        stored = dict(take_listen_fds(os.environ, os.getpid()))
-        if _FD_NAME in stored:
-            owner = socket.socket(fileno=stored[_FD_NAME])
-        else:
-            owner = connect(NETLINK_NETFILTER)
-            store_socket(manager, owner, _FD_NAME)  # without that, each restart leaves a gap
-        counters = Counters(owner, instance.get_unit())
-        if not settings.allow:
-            with suppress(OSError):  # a kernel without nftables
-                counters.remove()
-
-        # Without rules or guests, an earlier record still has to expire.
-        if not settings.allow and not os.path.exists(ROSTER_FILE):
-            manager.ready("nothing to record")
-            ledger = Ledger(directory, files.read_state(directory) or State(since=0, until=0), _log)
-            while not os.path.exists(ROSTER_FILE):
-                ledger.note_time(_read_clocks())
-                if not ledger.expire(settings.parse("keep-connections")):
-                    return
-                if select.select([stop_signals], [], [], READING_INTERVAL_S)[0]:
-                    ledger.save(ledger.state)  # with the days' ages
-                    return
-
-        recorder = Recorder(instance, settings, counters, directory)
-        listener = socket.socket(socket.AF_UNIX)
-        with suppress(FileNotFoundError):
-            os.unlink(files.locate_socket(instance))
-        listener.bind(files.locate_socket(instance))
-        listener.listen()
-    except (OSError, ValueError) as error:
-        raise UserError(f"cannot start recording connections: {error}") from None
-    manager.ready("recording")
-
-    while True:
-        readable, _, _ = select.select([stop_signals, listener], [], [], READING_INTERVAL_S)
-        if stop_signals in readable:
-            recorder.stop()
-            return
-
-        recorder.collect()
-        if listener in readable:  # a search is waiting
-            with suppress(OSError), listener.accept()[0] as client:
-                if recorder.save():
-                    client.send(b"\n")
-
 
 class Recorder:
     """Takes readings, and passes them to the ledger. The constructor takes the first, and raises OSError or ValueError
-    if the record's state or the helper's names can't be read."""
+    if the record's state or the helper's names can't be read. Only a hub has a `lister`."""
 
-    def __init__(self, instance: Instance, settings: Settings, counters: Counters, directory: str) -> None:
+    def __init__(
+        self, instance: Instance, settings: Settings, counters: Counters, directory: str, lister: Lister | None
+    ) -> None:
         self._instance = instance
         self._settings = settings
         self._counters = counters
+        self._lister = lister
         self._identities = read_identities(settings, Roster())
         self._tunnels: Mapping[str, GuestTunnel] = {}
         self._warnings: set[str] = set()
@@ -129,8 +66,10 @@ class Recorder:
         mark = self._read_mark()
         if earlier is not None and mark is not None:
             self._read_at = min(earlier.until, now)
+            if earlier.surroundings is not None and not _has_guests_added_by_hand(earlier.surroundings):
+                self._scope = _choose_scope(settings, Roster())  # the kernel has counted none of their networks
 
-        self._ledger = Ledger(directory, earlier or State(since=now, until=now), _log)
+        self._ledger = Ledger(directory, earlier or State(since=now, until=now), log)
         if earlier is not None and (reason := self._explain_absence(earlier, mark)):
             self._ledger.add([Gap(reason=reason)], min(earlier.until, now), max(earlier.until, now))
         self.collect()
@@ -153,10 +92,8 @@ class Recorder:
         try:
             roster = read_own_guests(self._settings)
             if roster is not None and roster.guests:
-                tunnels = read_tunnels()
-                entries += list_visits(self._tunnels, tunnels, roster)
-                self._tunnels = tunnels
-        except (OSError, UserError, ValueError) as error:
+                entries += self._list_visits(roster)
+        except (OSError, ValueError) as error:
             self._warn_once(f"cannot read the guests' tunnels: {error}")
             entries.append(Gap(reason="guests"))
 
@@ -187,7 +124,7 @@ class Recorder:
         if helper is not None and helper.settings["interface"] != self._settings.get_text("interface"):
             entries.append(Gap(reason="stopped"))  # we are watching the wrong interface
 
-        moment = _read_clocks()
+        moment = read_clocks()
         now = moment.wall
         is_clock_changed = self._ledger.note_time(moment)
         self._ledger.add(entries, min(self._read_at, now), max(self._read_at, now), active)
@@ -203,6 +140,14 @@ class Recorder:
             self._hour_ends_at = clock.uptime() + HOUR_S
             self._ledger.end_hour(now)
             self._ledger.expire(self._settings.parse("keep-connections"))
+
+    def _list_visits(self, roster: Roster) -> list[Visit]:
+        """Return the guests' visits since the last call. Raises OSError or ValueError."""
+        if self._lister is None:
+            raise OSError("the first guest has only just been added")
+        earlier = self._tunnels
+        self._tunnels = self._lister.read_tunnels()
+        return list(list_visits(earlier, self._tunnels, roster))
 
     def _note_surroundings(self) -> None:
         """Store any change in them at once, since that is rare."""
@@ -243,10 +188,13 @@ class Recorder:
             surroundings=earlier.surroundings,
         )
 
-    def stop(self) -> None:
-        """Take the last reading, and note that the record has ended in good order."""
-        helper_stamp = self._read_stamp_if_offline()  # first, so that nothing can arrive after the reading
-        self.collect()
+    def stop(self, *, takes_reading: bool = True) -> None:
+        """Take the last reading, and note that the record has ended in good order. Without that reading, the next
+        recorder gets the counts since the one before, or else finds a gap."""
+        helper_stamp = None
+        if takes_reading:
+            helper_stamp = self._read_stamp_if_offline()  # first, so that nothing can arrive after the reading
+            self.collect()
         state = self._make_state()
         self._ledger.save(replace(state, is_running=False, counters_mark=self._read_mark(), helper_stamp=helper_stamp))
 
@@ -275,11 +223,11 @@ class Recorder:
             messages.warn(text)
 
 
-def _log(line: str) -> None:
+def log(line: str) -> None:
     print(line, flush=True)
 
 
-def _read_clocks() -> Moment:
+def read_clocks() -> Moment:
     boot = read_text("/proc/sys/kernel/random/boot_id").strip()
     return Moment(wall=int(clock.wall()), uptime_s=int(clock.uptime()), boot=boot)
 
@@ -288,6 +236,10 @@ def _read_host_addresses() -> list[HostAddress]:
     """Raises OSError."""
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
         return read_addresses(routing)
+
+
+def _has_guests_added_by_hand(known: Surroundings) -> bool:
+    return any(sighting.kind == Seen.GUEST and sighting.last is None for sighting in known.sightings)
 
 
 def _choose_scope(settings: Settings, roster: Roster | None) -> Scope:

@@ -8,6 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 import pytest
@@ -15,7 +16,7 @@ import pytest
 from privhelper.bounds import Address
 from wesher.admin.connections import files, search
 from wesher.admin.connections.identities import Identities
-from wesher.admin.guests.link import GuestTunnel
+from wesher.admin.guests.tunnels import GuestTunnel
 from wesher.common.config.settings import Settings
 from wesher.common.connections.entries import DAY_S, Excerpt, SearchRecord
 from wesher.common.host import clock
@@ -86,7 +87,6 @@ class Host:
         monkeypatch.setattr(os, "geteuid", lambda: 0)
         monkeypatch.setattr(files, "locate_record", lambda _: str(directory))
         monkeypatch.setattr(service, "read_addresses", self._read_addresses)
-        monkeypatch.setattr(service, "read_tunnels", lambda: self.tunnels)
         monkeypatch.setattr(service, "find_helper_of_service", lambda _: None)
         monkeypatch.setattr(search, "find_helper", lambda _: None)
         monkeypatch.setattr(search, "has_systemd", lambda: True)
@@ -115,7 +115,9 @@ class Host:
 
     def start_recorder(self) -> None:
         kernel: Any = self.kernel
-        self.recorder = Recorder(Instance(), Settings().with_values(self.settings), kernel, str(self.directory))
+        lister: Any = SimpleNamespace(read_tunnels=lambda: self.tunnels)
+        settings = Settings().with_values(self.settings)
+        self.recorder = Recorder(Instance(), settings, kernel, str(self.directory), lister)
 
     def stop_recorder(self) -> None:
         if self.recorder is not None:

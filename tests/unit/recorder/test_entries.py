@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from tests.unit.recorder.host import CI, DB1, FIRST_DAY, NET, PHONE, WEB1, WEB2, Host
 from wesher.admin.connections import search
-from wesher.admin.guests.link import GuestTunnel
+from wesher.admin.guests.tunnels import GuestTunnel
 from wesher.admin.settings.clients import Client
 from wesher.cli.troubleshooting.connections import connections
 from wesher.common.connections.entries import DAY_S

@@ -29,6 +29,21 @@ def test_a_restart_and_a_reboot_leave_no_gap(host: Host) -> None:
     assert (host.summarize(), host.list_reasons()) == ({("web1", 5432, True, 3)}, [])
 
 
+@pytest.mark.parametrize("is_table_kept", [True, False])
+def test_a_recorder_that_needs_a_new_sandbox_leaves_its_counts_or_a_gap(host: Host, *, is_table_kept: bool) -> None:
+    assert host.recorder is not None
+    host.connect()
+    host.has_tunnels = False
+    host.recorder.stop(takes_reading=False)
+    host.recorder = None
+    if not is_table_kept:
+        host.cut_power()
+    host.wait()
+    host.start_recorder()
+    expected = ({("web1", 5432, True, 1)}, []) if is_table_kept else (set(), ["stopped"])
+    assert (host.summarize(), host.list_reasons()) == expected
+
+
 def test_a_boot_without_the_recorder_leaves_one(host: Host) -> None:
     host.shut_down()
     host.boot(with_recorder=False)

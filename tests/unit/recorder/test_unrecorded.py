@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from ipaddress import ip_address, ip_network
+from pathlib import Path
 
 import pytest
 
 from tests.unit.recorder.host import CI, DB1, FIRST_DAY, PHONE, Host
 from wesher.admin.connections import search
-from wesher.admin.guests.link import GuestTunnel
+from wesher.admin.guests.tunnels import GuestTunnel
 from wesher.common.connections.entries import DAY_S
 from wesher.common.wording.text import Name
-from wesher.gateway import roster, state
+from wesher.gateway import roster, state, upkeep
 from wesher.gateway.guests import Guest
 from wesher.gateway.roster import Roster
 from wesher.gateway.rules import Forwarding
@@ -84,10 +85,9 @@ def test_the_exit_is_no_use_of_the_hubs_own_rules(host: Host, monkeypatch: pytes
     assert {(use.last_used, use.idle_since) for use in search.list_rule_uses("wesher").uses} == {(None, FIRST_DAY)}
 
 
-def test_the_roster_says_who_can_leave_the_private_networks(monkeypatch: pytest.MonkeyPatch) -> None:
-    files: dict[str, str] = {}
-    monkeypatch.setattr(state, "write", files.__setitem__)
-    monkeypatch.setattr(state, "read", files.get)
+def test_the_roster_says_who_can_leave_the_private_networks(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(state, "write", lambda _, text: (tmp_path / "roster").write_text(text))
+    monkeypatch.setattr(roster, "ROSTER_FILE", str(tmp_path / "roster"))
     lan, public = ip_network("192.168.7.0/24"), ip_network(WEBSITE)
     guests = [
         Guest("plain", "", PHONE, (public,), is_from_file=True),
@@ -95,9 +95,23 @@ def test_the_roster_says_who_can_leave_the_private_networks(monkeypatch: pytest.
         Guest("lan", "", PHONE + 2, (lan,)),
         Guest("public", "", PHONE + 3, (lan, public)),
     ]
-    roster.write_roster(Forwarding(guests=guests))
+    upkeep.write_roster(Forwarding(guests=guests))
     written = roster.read_roster()
     assert (written.confined, written.added_by_hand) == ((PHONE, PHONE + 2), (PHONE + 2, PHONE + 3))
+
+
+def test_the_network_of_a_first_guest_is_a_gap_across_the_restart_that_it_causes(host: Host) -> None:
+    assert host.recorder is not None
+    host.recorder.stop(takes_reading=False)
+    host.recorder = None
+    host.roster = Roster(guests=GUESTS, lans=(ip_network("192.168.7.0/24"),), added_by_hand=(PHONE,))
+    host.wait()
+    host.start_recorder()
+    host.wait()
+    host.stop_recorder()
+    host.wait()
+    host.start_recorder()
+    assert [(gap.reason, gap.last - FIRST_DAY) for gap in host.search().gaps] == [("reach", 10)]
 
 
 def test_a_network_that_a_new_guest_reaches_is_a_gap_until_it_is_counted(host: Host) -> None:

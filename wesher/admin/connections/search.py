@@ -42,9 +42,11 @@ from wesher.common.parsing.formats import LaterFormat
 from wesher.common.policy.grants import Grant
 from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import ConfiguredSettings, find_helper
-from wesher.common.service.systemd import has_systemd
+from wesher.common.service.systemd import has_systemd, show_unit
+from wesher.common.waiting import poll
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name
+from wesher.gateway.roster import ROSTER_FILE
 
 _SYNC_TIMEOUT_S: Final = 10.0
 
@@ -291,9 +293,30 @@ def _read_identities(instance: Instance) -> Identities:
 
 
 def _ask_for_sync(instance: Instance) -> bool:
-    """Have the recorder write all that it knows, and return whether it has."""
-    with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(_SYNC_TIMEOUT_S)
-        connection.connect(files.locate_socket(instance))
-        return bool(connection.recv(1))
+    """Have the recorder write all that it knows, and return whether it has. If it is just being replaced, as after a
+    node's first guest, wait for its successor."""
+    for _ in poll(_SYNC_TIMEOUT_S):
+        try:
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(_SYNC_TIMEOUT_S)
+                connection.connect(files.locate_socket(instance))
+                return bool(connection.recv(1))
+        except (ConnectionError, FileNotFoundError):
+            if not _is_recorder_expected(instance):
+                break
+        except OSError:
+            break
     return False
+
+
+def _is_recorder_expected(instance: Instance) -> bool:
+    """Return whether there is something to record, and systemd is running or starting a recorder that hasn't failed."""
+    if not has_systemd():
+        return False
+    try:
+        if not instance.read_settings().allow and not os.path.exists(ROSTER_FILE):
+            return False
+        unit = show_unit(instance.get_unit("connections"), "ActiveState", "Result")
+    except UserError:
+        return False
+    return unit["ActiveState"] not in ("inactive", "failed") and unit["Result"] == "success"

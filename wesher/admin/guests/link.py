@@ -19,13 +19,14 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from ipaddress import ip_address, ip_interface, ip_network
-from typing import Final, NamedTuple
+from typing import Final
 
 from nacl.public import PrivateKey
 
 from privhelper.bounds import Address, Network
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
+from wesher.admin.guests.tunnels import GuestTunnel, parse_tunnel
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import DEFAULT_USERS, GUESTS_FILE
@@ -56,7 +57,8 @@ from wesher.gateway.guests import (
 from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.names import service as names
 from wesher.gateway.rules import NAMES_PORT
-from wesher.gateway.settings import adopt_running_rules, read_forwarding
+from wesher.gateway.running_rules import adopt_running_rules
+from wesher.gateway.settings import read_forwarding
 
 SERVICE: Final = f"wg-quick@{GUESTS_INTERFACE}"
 _DROP_IN_DIR: Final = f"/etc/systemd/system/{SERVICE}.service.d"
@@ -67,22 +69,11 @@ _LOCK_FILE: Final = "/run/wesher.guests.lock"
 _PACKAGES: Final = {"wg": "wireguard-tools", "wg-quick": "wireguard-tools", "nft": "nftables", "ip": "iproute2"}
 _INSTALLERS: Final = ("apt install", "dnf install", "zypper install", "pacman -S", "apk add")
 
-_NONE: Final = "(none)"  # in the output of wg
-
 _USERSPACE_VARIABLE: Final = "WG_QUICK_USERSPACE_IMPLEMENTATION"
 """Names the program that wg-quick runs, as root, if the kernel has no WireGuard; see cli/daemon/guests.py."""
 
 _NAMES_START_S: Final = 20.0
 _NAMES_TIMEOUT_S: Final = 2.0
-
-
-class GuestTunnel(NamedTuple):
-    """The tunnel to a guest, as WireGuard sees it. The first two fields are None before the first handshake."""
-
-    endpoint: str | None
-    last_handshake_s: int | None
-    allowed_ips: str = ""  # separated by commas; a probe (rpc/probes.py) has none
-    received_bytes: int = 0  # keepalives included
 
 
 @contextmanager
@@ -365,8 +356,8 @@ def renew_service() -> None:
 def choose_socket_user(text: str) -> Credentials:
     """Return who may use the socket of the guests' wireguard-go besides root, given the `text` of their file.
 
-    The record of connections asks it who is connected. That runs as the helper's user, whose CAP_NET_ADMIN would give
-    it as much with the kernel's WireGuard.
+    The recorder's lister asks it who is connected. That runs as the helper's user, whose CAP_NET_ADMIN would give it
+    as much with the kernel's WireGuard.
     """
     claim = read_claim(text)
     name = Instance.of_unit(claim.unit).name if claim else ""
@@ -483,17 +474,11 @@ def read_tunnels() -> dict[str, GuestTunnel]:
     if not is_up():
         return {}
     lines = _run("wg", "show", GUESTS_INTERFACE, "dump").splitlines()
-    now = int(time.time())
 
     tunnels = {}
     for line in lines[1:]:  # the first describes the link itself
-        key, _, endpoint, allowed_ips, handshake_at, received_bytes, *_ = line.split("\t")
-        tunnels[key] = GuestTunnel(
-            endpoint=None if endpoint == _NONE else endpoint,
-            last_handshake_s=max(0, now - int(handshake_at)) if int(handshake_at) else None,
-            allowed_ips="" if allowed_ips == _NONE else allowed_ips,
-            received_bytes=int(received_bytes),
-        )
+        key, _preshared_key, *fields = line.split("\t")
+        tunnels[key] = parse_tunnel(fields)
     return tunnels
 
 

@@ -10,7 +10,7 @@ from wesher.common.host import clock
 from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S
 from wesher.common.output.messages import UserError
 from wesher.common.service.systemd import has_systemd
-from wesher.gateway import upkeep, watcher
+from wesher.gateway import upkeep
 from wesher.gateway.guests import describe_reach
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.settings import read_forwarding
@@ -26,7 +26,8 @@ def update_forwarding(
     watch: bool = False,
 ) -> None:
     """Make the forwarding rules follow the settings, and `show` who can now reach what. The other arguments are the
-    options of `wesher gateway`. Raises UserError if that fails, or if the settings of any mesh have a mistake."""
+    options of `wesher gateway`; with `watch`, the caller goes on to become the watcher. Raises UserError if that fails,
+    or if the settings of any mesh have a mistake."""
     # A typo in one mesh's settings must not leave the other meshes without their rules. So `read_forwarding` collects
     # such errors in `mistakes`, and the first is raised only after the rules have been applied. A watcher
     # would never get that far, so it raises them at once.
@@ -41,9 +42,7 @@ def update_forwarding(
     if not mistakes:
         show("\n".join(_describe_forwarding(forwarding, outcome)))
 
-    if watch:
-        watcher.watch()
-    else:
+    if not watch:
         if not has_systemd() and any(overlay.subnets for overlay in forwarding.overlays):
             show(
                 "this host has no systemd, so keep `sudo wesher gateway --watch` running; without it, the gateway "

@@ -13,7 +13,6 @@ from wesher.cli.options import OptionType
 from wesher.cli.terminal import show
 from wesher.common.config.options import OPTIONS_BY_NAME, Route
 from wesher.common.service.instance import SETTINGS_FILE
-from wesher.gateway import watcher
 from wesher.gateway.state import PLAN_FILE
 
 
@@ -58,8 +57,10 @@ def gateway(
     maintains whatever the latest run has set up.
     """
     is_watch_only = watch and not remove and routes is None and forward_from is None and interface is None
-    if is_watch_only and os.path.exists(PLAN_FILE):  # an earlier run has set up what is to be maintained
-        watcher.watch()
-        return
+    is_set_up = is_watch_only and os.path.exists(PLAN_FILE)  # by an earlier run
+    if not is_set_up:
+        update_forwarding(show, routes, forward_from, interface, remove=remove, watch=watch)
+    if watch:
+        from wesher.launcher.watcher_process import exec_watcher  # noqa: PLC0415 - a single run builds no sandbox
 
-    update_forwarding(show, routes, forward_from, interface, remove=remove, watch=watch)
+        exec_watcher()

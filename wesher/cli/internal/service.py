@@ -147,9 +147,9 @@ def keep(unit: str) -> None:
 @click.argument("unit")
 def record(unit: str) -> None:
     """Record who connects to the node of UNIT."""
-    from wesher.recorder.service import run_recorder  # noqa: PLC0415
+    from wesher.recorder.launch import exec_recorder  # noqa: PLC0415
 
-    run_recorder(unit)
+    exec_recorder(unit)
 
 
 @service.command()

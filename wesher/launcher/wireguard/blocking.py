@@ -24,12 +24,12 @@ from wesher.launcher.directories import hand_over_keys
 from wesher.launcher.firewall.answers import load_at_boot
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
+from wesher.launcher.wireguard.recorded_names import locate_names_record
 from wesher.warden.options import Pinned
 from wesher.warden.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record
 from wesher.warden.routes import Routes
 
 _SUFFIX: Final = ".blocked"
-_NAMES_SUFFIX: Final = ".names"
 _OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
@@ -130,10 +130,6 @@ def erase_record(key_dir: str, interface: str) -> None:
     for path in (locate_names_record(key_dir, interface), _locate_record(key_dir, interface)):
         with suppress(FileNotFoundError):
             os.unlink(path)
-
-
-def locate_names_record(key_dir: str, interface: str) -> str:
-    return f"{key_dir}/{interface}{_NAMES_SUFFIX}"
 
 
 def _locate_record(key_dir: str, interface: str) -> str:

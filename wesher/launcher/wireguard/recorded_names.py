@@ -8,8 +8,11 @@ from ipaddress import ip_address
 
 from privhelper.bounds import Address
 from wesher.common.host.files import open_regular_file
-from wesher.launcher.wireguard.blocking import locate_names_record
 from wesher.warden.record import NAMES_LINE_BYTES, Record
+
+
+def locate_names_record(key_dir: str, interface: str) -> str:
+    return f"{key_dir}/{interface}.names"
 
 
 def read_recorded_names(key_dir: str, interface: str) -> dict[Address, str]:
