@@ -23,7 +23,12 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its
 
 KEY_DIR: Final = "/var/lib/wesher-priv"
 NAMES: Final = f"{KEY_DIR}/wgoverlay.names"
-SECRETS: Final = (f"{KEY_DIR}/wgoverlay.key", "/var/lib/wesher/wgoverlay.json", "/etc/default/wesher", "/run/cluster-key")
+SECRETS: Final = (
+    f"{KEY_DIR}/wgoverlay.key",
+    "/var/lib/wesher/wgoverlay.json",
+    "/etc/default/wesher",
+    "/run/cluster-key",
+)
 FORWARDING: Final = "/proc/sys/net/ipv4/conf/all/forwarding"
 
 LIBRARIES: Final = {"prctl", "_prctl", "_distutils_hack"}  # the last is from a venv's setuptools
