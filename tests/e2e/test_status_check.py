@@ -14,7 +14,7 @@ from tests.lab.faults import expect, expect_cause, expect_fix
 from tests.lab.firewall_rules import dropping, rules
 from tests.lab.layouts import Layout
 from tests.lab.mesh import await_direct_paths, await_mesh, start, start_mesh, states, status
-from wesher.admin.diagnosis.health import MIN_MISSED_PINGS
+from wesher.admin.diagnosis.status_faults import MIN_MISSED_PINGS
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

@@ -16,7 +16,7 @@ from tests.sim.network import KEY
 from tests.sim.world.host import Host, Sockets
 from tests.sim.world.wireguard import WireGuard
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.diagnosis.health import find_faults
+from wesher.admin.diagnosis.status_faults import find_faults
 from wesher.common.address.bind import select_bind_address
 from wesher.common.config.agent import AgentConfig
 from wesher.common.config.options import Contact

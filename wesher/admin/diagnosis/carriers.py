@@ -14,7 +14,7 @@ relay's UDP ports are closed, and only other tunnels can tell the two apart:
 from __future__ import annotations
 
 from wesher.admin.control.answers import ListedPeer, NodeStatus
-from wesher.admin.diagnosis.health import SESSION_LIFETIME_S
+from wesher.admin.diagnosis.status_faults import SESSION_LIFETIME_S
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name
 

@@ -14,8 +14,8 @@ from typing import Final
 
 from privhelper.bounds import Address
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.diagnosis.health import SESSION_LIFETIME_S
 from wesher.admin.diagnosis.host.firewall import find_guest_port_fault
+from wesher.admin.diagnosis.status_faults import SESSION_LIFETIME_S
 from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.options import GUESTS_FILE
 from wesher.common.findings import Finding, broken, ok, unknown

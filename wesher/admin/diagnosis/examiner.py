@@ -19,7 +19,12 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.carriers import find_udp_peer, list_tcp_peers
 from wesher.admin.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault, probe_contacts_as_agent
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
-from wesher.admin.diagnosis.health import (
+from wesher.admin.diagnosis.host.firewall import explain_opening_ports, find_closed_firewall
+from wesher.admin.diagnosis.paths import describe_path
+from wesher.admin.diagnosis.probes import EndpointResult, ProbeSettings
+from wesher.admin.diagnosis.proof import Proof, prove_tunnels
+from wesher.admin.diagnosis.remedies import complete_remedies
+from wesher.admin.diagnosis.status_faults import (
     StatusFault,
     find_admission_fault,
     find_broken_tunnels,
@@ -28,11 +33,6 @@ from wesher.admin.diagnosis.health import (
     list_expected_tunnels,
     list_unreached,
 )
-from wesher.admin.diagnosis.host.firewall import explain_opening_ports, find_closed_firewall
-from wesher.admin.diagnosis.paths import describe_path
-from wesher.admin.diagnosis.probes import EndpointResult, ProbeSettings
-from wesher.admin.diagnosis.proof import Proof, prove_tunnels
-from wesher.admin.diagnosis.remedies import complete_remedies
 from wesher.admin.diagnosis.steps import LocalTests, TunnelFacts, examine, find_cause, is_ignoring
 from wesher.common.config.options import Contact, parse_join
 from wesher.common.config.ports import ALL_TRAFFIC, Ports

@@ -13,9 +13,9 @@ from typing import Final
 from privhelper.bounds import Address
 from wesher.admin.control.command_answers import End
 from wesher.admin.diagnosis.contacts import find_contact_fault
-from wesher.admin.diagnosis.health import MIN_MISSED_PINGS, SESSION_LIFETIME_S, classify_broken_tunnel
 from wesher.admin.diagnosis.probes import EndpointResult, compute_overlay_mtu
 from wesher.admin.diagnosis.proof import Proof
+from wesher.admin.diagnosis.status_faults import MIN_MISSED_PINGS, SESSION_LIFETIME_S, classify_broken_tunnel
 from wesher.common.findings import COLOURS, STEP_LABELS, Finding, Severity, broken, ok, unknown
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Line, Name, format_columns, format_duration

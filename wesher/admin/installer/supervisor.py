@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass
 from typing import Final
 
 from wesher.admin.installer import layout, progress, release_file, selinux, services
-from wesher.admin.installer.health import take_baselines
+from wesher.admin.installer.baselines import take_baselines
 from wesher.admin.installer.progress import Answer, Stage
 from wesher.admin.settings.baseline import Baseline, await_recovery
 from wesher.common.host.files import read_text, sync_directory, umask, write_file

@@ -18,7 +18,7 @@ from typing import BinaryIO, Final
 
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.installer import layout, progress, release_file, services, supervisor
-from wesher.admin.installer.health import list_daemons
+from wesher.admin.installer.baselines import list_daemons
 from wesher.admin.installer.progress import Progress, Stage
 from wesher.common.host.files import read_text, umask
 from wesher.common.host.programs import run_program

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.client import ControlSocketError, DaemonNotRunning
 from wesher.admin.diagnosis.examiner import TunnelExaminer
-from wesher.admin.diagnosis.health import find_admission_fault
 from wesher.admin.diagnosis.proof import prove_tunnels
 from wesher.admin.diagnosis.remedies import complete_remedies
+from wesher.admin.diagnosis.status_faults import find_admission_fault
 from wesher.admin.joining.errors import ForeignKey, JoinError
 from wesher.admin.joining.identity import (
     FOREIGN_KEY_FAULTS,

@@ -16,8 +16,8 @@ from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.command_answers import TunnelEnds
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.echo import measure_round_trip
-from wesher.admin.diagnosis.health import list_expected_tunnels
 from wesher.admin.diagnosis.proof import prove_tunnels
+from wesher.admin.diagnosis.status_faults import list_expected_tunnels
 from wesher.admin.settings.clients import Client, find_route
 from wesher.common.output.messages import UserError
 from wesher.common.wire.endpoint import Endpoint

@@ -15,8 +15,8 @@ import click
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import MemberList
 from wesher.admin.control.daemon import Daemon, drop_root
-from wesher.admin.diagnosis.health import list_expected_tunnels
 from wesher.admin.diagnosis.proof import prove_tunnels
+from wesher.admin.diagnosis.status_faults import list_expected_tunnels
 from wesher.admin.installer import layout, progress, release_file, supervisor
 from wesher.admin.installer import upgrade as steps
 from wesher.admin.installer.install import install_on_trial

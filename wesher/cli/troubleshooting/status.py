@@ -15,9 +15,9 @@ from wesher.admin.control.answers import ListedPeer, ListedRoute, ListedSubnet, 
 from wesher.admin.control.client import ControlSocketError, DaemonNotRunning
 from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.admin.control.public_answers import PublicPeer, PublicStatus
-from wesher.admin.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
 from wesher.admin.diagnosis.paths import summarize_path
 from wesher.admin.diagnosis.status import Details, read_details, read_settings_problems, read_status
+from wesher.admin.diagnosis.status_faults import find_admission_fault, is_peer_degraded, list_stale_tunnels
 from wesher.admin.guests.listing import GuestList, read_guest_list
 from wesher.cli.options import pass_daemon
 from wesher.cli.tables import DEGRADED_URGENCY, URGENCY, format_age, format_ranked_table, tabulate_guests

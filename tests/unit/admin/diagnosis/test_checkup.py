@@ -14,7 +14,7 @@ from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis import checkup
 from wesher.admin.diagnosis.checkup import HEALTH_CHECKS, Check, RootCheck, check_health, drop_symptoms
-from wesher.admin.diagnosis.health import StatusFault
+from wesher.admin.diagnosis.status_faults import StatusFault
 from wesher.common.findings import Finding, Severity, problem_from, warning, warning_from
 from wesher.common.wording import advice
 from wesher.common.wording.faults import Diagnosis, Fault

@@ -13,7 +13,7 @@ from tests.unit.admin.diagnosis.samples import DESK, make_hidden
 from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, refusal, status
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.diagnosis import health
+from wesher.admin.diagnosis import status_faults
 from wesher.admin.diagnosis.proof import Proof
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name, escape_name
@@ -32,7 +32,7 @@ def test_an_ignored_node_is_not_reported_as_failed():
 
 def find_degraded(answer: dict[str, Any]) -> list[str]:
     """Return the findings about an answer of the daemon."""
-    return [fault.explain().text for fault in health.find_faults(read(NodeStatus, answer))]
+    return [fault.explain().text for fault in status_faults.find_faults(read(NodeStatus, answer))]
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_hidden_members_that_only_lack_a_relay_are_not_reported_as_failed():
     answer = make_hidden(status(peer(name="web"), peer(**DESK), problems=("NO_RELAY desk node-a",)))
     (found,) = find_degraded(answer)
     assert found.startswith("desk and node-a are behind NAT, and no public node is acting as a relay; ")
-    assert list(health.list_expected_tunnels(read(NodeStatus, answer))) == [Name("web")]
+    assert list(status_faults.list_expected_tunnels(read(NodeStatus, answer))) == [Name("web")]
 
 
 def test_the_former_name_of_a_hidden_machine_is_no_fault():
@@ -183,12 +183,12 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
     silent = peer(**DESK, endpoint=None, state="suspect", since_s=1.0)
     at_public = read(NodeStatus, status(silent))
     at_hidden = read(NodeStatus, make_hidden(status(peer(name="web"), peer(**LAPTOP, relay="web"), silent)))
-    assert [*health.list_expected_tunnels(at_public)] == [Name("desk")]
-    assert [*health.list_expected_tunnels(at_hidden)] == [Name("web"), Name("laptop"), Name("desk")]
+    assert [*status_faults.list_expected_tunnels(at_public)] == [Name("desk")]
+    assert [*status_faults.list_expected_tunnels(at_hidden)] == [Name("web"), Name("laptop"), Name("desk")]
 
     def find(answer: NodeStatus) -> list[str]:
         proofs = {peer.name: Proof(None, True, False) for peer in answer.peers}
-        return [fault.explain().text for fault in health.find_broken_tunnels(answer, proofs, 51820, "open it")]
+        return [fault.explain().text for fault in status_faults.find_broken_tunnels(answer, proofs, 51820, "open it")]
 
     assert find(at_public) == [str(Fault.HIDDEN_ALL_SILENT(names="desk", name=Name("node-a"), open_ports="open it"))]
     assert find(at_hidden) == [
@@ -200,7 +200,9 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
 
 def test_a_hidden_member_that_gets_through_shows_that_the_port_is_open():
     answer = read(NodeStatus, status(peer(**DESK), peer(**LAPTOP)))
-    (found,) = health.find_broken_tunnels(answer, {Name("desk"): Proof(1.0), Name("laptop"): Proof()}, 51820, "open it")
+    (found,) = status_faults.find_broken_tunnels(
+        answer, {Name("desk"): Proof(1.0), Name("laptop"): Proof()}, 51820, "open it"
+    )
     assert found.explain().text.endswith(
         "although other nodes behind NAT are getting through; run this on the remote node: sudo wesher why node-a"
     )
@@ -220,7 +222,7 @@ def test_the_end_that_gets_no_packets_is_named():
         "h": Proof(None, False, None, Fault.PEER_TOO_MANY()),
     }
     named = {Name(name): proof for name, proof in proofs.items()}
-    found = [fault.explain().text for fault in health.find_broken_tunnels(answer, named, 51820, "open it")]
+    found = [fault.explain().text for fault in status_faults.find_broken_tunnels(answer, named, 51820, "open it")]
     assert found == [
         "h reports: no tunnel to node-a: more nodes than --max-peers allows; choose a higher NUMBER, then restart "
         "wesher with --max-peers NUMBER",

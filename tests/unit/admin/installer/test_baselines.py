@@ -12,7 +12,7 @@ from tests.unit.clock import use_virtual_time
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.proof import Proof
-from wesher.admin.installer import health
+from wesher.admin.installer import baselines
 from wesher.admin.settings import verdict
 from wesher.admin.settings.baseline import await_recovery
 from wesher.common.wording.text import Name
@@ -37,11 +37,11 @@ def test_a_release_must_keep_every_tunnel_even_if_others_work(
         lost_name = Name("hotel") if is_upgraded and is_silent(clock.now_s) else None
         return {other.name: Proof(None if other.name == lost_name else 1.0) for other in peers}
 
-    monkeypatch.setattr(health, "list_daemons", lambda: [(Daemon("/none", "none"), "7946")])
-    monkeypatch.setattr(health, "list_clients", list)
+    monkeypatch.setattr(baselines, "list_daemons", lambda: [(Daemon("/none", "none"), "7946")])
+    monkeypatch.setattr(baselines, "list_clients", list)
     monkeypatch.setattr(Daemon, "get", lambda *_: read(NodeStatus, status(peer(name="web"), peer(name="hotel"))))
     monkeypatch.setattr(verdict, "prove_tunnels", prove_tunnels)
 
-    baselines = health.take_baselines()
+    before = baselines.take_baselines()
     is_upgraded = True
-    assert await_recovery(baselines, steady_s=10) == fault
+    assert await_recovery(before, steady_s=10) == fault
