@@ -1,5 +1,5 @@
-"""The systemd units as files: systemd finds no fault in them, they expose no more than intended, and templates differ
-only in names.
+"""The systemd units as files: systemd finds no fault in them, they expose no more than intended, and the templates
+follow the plain units.
 
 tests/vm/test_units.py looks at the running services."""
 
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from dist.dev.units import make_templates
 from tests.lab.ci import skip_but_in_ci
 
 SHIPPED = Path(__file__).parent.parent.parent / "dist" / "systemd"
@@ -85,23 +86,18 @@ def test_the_exposure_of_each_unit_is_limited(name: str, analyze: None) -> None:
     assert float(level[1]) <= MAX_EXPOSURE[name.removesuffix(".service").removesuffix("@")]
 
 
+def test_the_templates_are_up_to_date() -> None:
+    """If this fails, run `python -m dist.dev.units`."""
+    templates = {path.name: text for path, text in make_templates().items()}
+    assert templates == {name: (SHIPPED / name).read_text() for name in UNITS if "@" in name}
+
+
 @pytest.mark.parametrize("name", [name for name in UNITS if "@" in name])
-def test_a_template_differs_from_its_unit_only_in_names(name: str) -> None:
-    """The variables with these names are ignored. All restrictions must be the same."""
-
-    def directives(path: Path, instance: str) -> list[str]:
-        about_names = ("#", "Environment=WESHER_", "AssertPathExistsGlob=")
-        lines = [line for line in path.read_text().splitlines() if not line.startswith(about_names)]
-        return [
-            re.sub(r"\.cluster-key", "-key", line)
-            .replace(f"-{instance}", "")
-            .replace(f"@{instance}", "")
-            .replace(f" {instance}", "")
-            .replace(f"/{instance}.", "/wgoverlay.")
-            for line in lines
-        ]
-
-    assert directives(SHIPPED / name, "%i") == directives(SHIPPED / name.replace("@", ""), "%i")
+def test_a_template_uses_no_user_or_file_of_the_first_mesh(name: str) -> None:
+    """A new one needs a line in dist/dev/units.py."""
+    directives = re.sub(r"(?m)^#.*", "", (SHIPPED / name).read_text())
+    first_mesh = r"(?m)wgoverlay|(?:User|Group|Directory)=wesher(?:-priv)?$|/(?:etc/\w+|var/lib)/wesher(?![\w.-]*%i)"
+    assert re.findall(first_mesh, directives) == []
 
 
 def test_systemd_gives_no_files_of_the_agent_to_root() -> None:
