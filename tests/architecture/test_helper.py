@@ -65,9 +65,7 @@ def test_the_helper_has_these_system_calls() -> None:
 
     wardens = {rule.syscall for rule in WARDEN_PROFILE if rule.error_number is None}
     assert allowed - wardens == {"ftruncate"}
-    assert wardens - allowed == set(
-        "accept accept4 getpeername getsockname getsockopt sendmsg setsockopt wait4".split()
-    )
+    assert wardens - allowed == set("accept accept4 getpeername getsockname getsockopt setsockopt wait4".split())
 
 
 def test_the_warden_has_these_libraries_and_does_io_in_these_modules() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import errno
 import os
+import signal
 import socket
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
@@ -201,6 +202,29 @@ def test_wireguard_go_gets_no_peer_once_its_key_is_gone(own_warden: HostileWarde
     assert own_warden.call(AccessAction.DELETE_TABLE) == b""
     assert own_warden.call(PeerAction.SET, peer()) == errno.ENOKEY
     assert not own_warden.machine.has_peer(ALPHA)
+
+
+WAYS_TO_WRITE = {
+    "write": "os.write({fd}, b' ')",
+    "writev": "os.writev({fd}, [b' '])",
+    "pwrite": "os.pwrite({fd}, b' ', 0)",
+    "a number that the kernel cuts off": "ctypes.CDLL(None).write(ctypes.c_long({fd} + 2**32), b' ', 1)",
+    "passing it on": "socket.send_fds(helper.socket, [b'x'], [{fd}])",
+}
+
+
+@pytest.mark.guards("T-99")
+@pytest.mark.parametrize("way", WAYS_TO_WRITE)
+def test_the_warden_cannot_change_the_settings_that_it_holds_locked(own_warden: HostileWarden, way: str) -> None:
+    """A hub's watcher takes the guests' access rules from them, and its DNS server their names."""
+    paths = Path(f"/proc/{own_warden.pid}/fd").iterdir()
+    (path,) = (path for path in paths if os.readlink(path).endswith(f"{INTERFACE}.json"))
+    with path.open("rb") as file:
+        before = file.read()
+        with pytest.raises(SyntaxError):  # there is no answer
+            own_warden.evaluate(WAYS_TO_WRITE[way].format(fd=path.name))
+        assert own_warden.machine.helper.wait(10) in (-signal.SIGSYS, 128 + signal.SIGSYS)
+        assert os.pread(file.fileno(), 1 << 20, 0) == before
 
 
 MALFORMED = {

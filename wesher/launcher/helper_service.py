@@ -19,7 +19,6 @@ from privhelper.sandbox import NET_ADMIN, NoSandbox
 from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, unquote_variables
 from wesher.common.config.settings import Settings
 from wesher.common.host.files import umask
-from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.release import is_in_container
 from wesher.common.host.signals import obey_stop_signals
 from wesher.common.host.users import (
@@ -261,9 +260,7 @@ def _take_inherited_fds() -> _InheritedFds:
     listener = hosts_fd = netfilter = None
     for name, fd in sockets.take_listen_fds(os.environ, os.getpid()):
         if name == STORED_FD_NAME:
-            stored = socket.socket(fileno=fd)  # a hostile warden may have put another socket into the store
-            if (stored.family, stored.proto) == (socket.AF_NETLINK, NETLINK_NETFILTER):
-                netfilter = stored
+            netfilter = socket.socket(fileno=fd)
         elif name == "hosts" or stat.S_ISREG(os.fstat(fd).st_mode):
             hosts_fd = fd
         else:

@@ -54,9 +54,14 @@ class ServiceManager:
 
     def send(self, text: str, fds: Sequence[int] = ()) -> None:
         """Send any sd_notify(3) message, along with the file descriptors `fds`. Errors are ignored."""
-        if self._socket is not None:
-            with suppress(OSError):  # a service manager that isn't listening must not disturb the service
-                socket.send_fds(self._socket, [text.encode("ascii", "replace")], fds)
+        if self._socket is None:
+            return
+        message = text.encode("ascii", "replace")
+        with suppress(OSError):  # a service manager that isn't listening must not disturb the service
+            if fds:
+                socket.send_fds(self._socket, [message], fds)
+            else:  # the warden's sandbox has no sendmsg(2)
+                self._socket.send(message)
 
 
 def _read_watchdog_timeout(environment: Mapping[str, str]) -> float:

@@ -66,19 +66,20 @@ def write_file(
     temporary: str = "",
     durable: bool = True,
     overwrite: bool = True,
-    locked: bool = False,
+    locked_from_fd: int | None = None,
 ) -> None:
     """Write a file atomically, even if the process is killed. Raises OSError if any step fails.
 
-    mode         the default is private, and needs no chmod, which the agent's sandbox forbids
-    owner        the ids of the user and the group, as for `os.chown`
-    temporary    the name until the file is complete; see `name_temporary` for the default
-    durable      sync the file and its directory, so that it survives a power failure
-    overwrite    if False, an existing file raises FileExistsError
-    locked       leave the file open and write-locked for the life of this process, across exec
+    mode             the default is private, and needs no chmod, which the agent's sandbox forbids
+    owner            the ids of the user and the group, as for `os.chown`
+    temporary        the name until the file is complete; see `name_temporary` for the default
+    durable          sync the file and its directory, so that it survives a power failure
+    overwrite        if False, an existing file raises FileExistsError
+    locked_from_fd   leave the file open and write-locked for the life of this process, across exec, with a file
+                     descriptor of at least this number
     """
     temporary = temporary or name_temporary(path)
-    with _stage(temporary, content, mode=mode, owner=owner, durable=durable, locked=locked):
+    with _stage(temporary, content, mode=mode, owner=owner, durable=durable, locked_from_fd=locked_from_fd):
         if overwrite:
             os.rename(temporary, path)
         else:
@@ -118,14 +119,18 @@ def _stage(
     mode: int | None,
     owner: tuple[int, int] | None = None,
     durable: bool = True,
-    locked: bool = False,
+    locked_from_fd: int | None = None,
 ) -> Iterator[None]:
     """Write the file `temporary`, and let the `with` block rename or link it to its final name.
 
-    Afterwards, close the file, and remove the temporary name if it still exists. But if `locked` is set and the block
-    succeeds, do neither, so that the file stays open and locked."""
+    Afterwards, close the file, and remove the temporary name if it still exists. But with `locked_from_fd`, do neither
+    if the block succeeds, so that the file stays open and locked."""
     _remove_if_present(temporary)  # left by a killed process, perhaps another user's
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    locked = locked_from_fd is not None
+    if locked_from_fd is not None:  # now, because closing any copy later would release the lock
+        with open(fd, "wb") as original:
+            fd = fcntl.fcntl(original, fcntl.F_DUPFD, locked_from_fd)
 
     with ExitStack() as cleanup:
         cleanup.callback(os.close, fd)
@@ -134,7 +139,6 @@ def _stage(
         # Lock the file before the chmod. Once other users can open it, any of them could block us with a read lock.
         if locked:
             fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.set_inheritable(fd, True)
 
         with open(fd, "wb", closefd=False) as file:
             file.write(content)

@@ -36,6 +36,10 @@ from wesher.common.parsing.bounded_json import parse_json, to_json
 
 SETTINGS_DIRECTORY: Final = "/run/wesher-priv/settings"
 
+FIRST_SETTINGS_FD: Final = 48
+"""The lock takes a file descriptor that is open for writing. It gets at least this number, and the warden's sandbox
+only lets it write to lower ones."""
+
 RELOAD_ID: Final = "reload-id"
 """The setting of a helper that takes new rules while it runs. It is random, and tells that helper from earlier ones."""
 
@@ -156,7 +160,9 @@ def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: st
         with umask(0o022):
             os.makedirs(directory, exist_ok=True)
         _remove_files_of_former_namespaces(directory)
-        write_file(path, json.dumps(content).encode("ascii"), mode=0o644, durable=False, locked=True)
+        write_file(
+            path, json.dumps(content).encode("ascii"), mode=0o644, durable=False, locked_from_fd=FIRST_SETTINGS_FD
+        )
     except OSError as error:
         messages.warn(
             f"cannot write to {directory}: {error.strerror}; commands such as `wesher invite` will take "

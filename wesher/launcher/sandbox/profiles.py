@@ -33,6 +33,7 @@ from wesher.common.host.addresses import (
     UDP_GRO,
     UDP_SEGMENT,
 )
+from wesher.common.service.running_helper import FIRST_SETTINGS_FD
 from wesher.warden.passed_fds import SO_PASSRIGHTS
 
 Comparison = Literal["==", "<", ">", "has", "lacks"]
@@ -117,15 +118,17 @@ _NO_PATH: Final = _make_rules(
 _WITH_OPEN_FILES_ONLY: Final = (
     *_OWN_PROCESS,
     *_MEMORY,
-    *_STREAMS,
+    *_make_rules("read readv close lseek fstat"),
+    # The warden holds its published settings open, and must not change them. They aren't readable, so mmap fails too.
+    *_make_rules("write writev pwrite64", (0, "<", FIRST_SETTINGS_FD)),
     *_NO_TERMINAL,
     *_BLOCKING,
     *_FLAGS,
     *_NO_SOCKET,
     *_NO_PATH,  # not fatal, because Python looks for source lines when it prints a traceback
     *_make_rules("stat lstat newfstatat statx"),  # for those too, and to see whether the hosts file was replaced
-    *_make_rules("recvfrom sendto shutdown poll ppoll"),  # without recvmsg, no file descriptor can be received
-    *_make_rules("pread64 pwrite64 fsync fdatasync"),
+    *_make_rules("recvfrom sendto shutdown poll ppoll"),  # without recvmsg and sendmsg, no file descriptor is passed
+    *_make_rules("pread64 fsync fdatasync"),
 )
 
 HELPER_PROFILE: Final[Profile] = (
@@ -140,7 +143,6 @@ WARDEN_PROFILE: Final[Profile] = (
     *_make_rules("accept accept4 getsockname getpeername"),
     *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_PEERCRED)),
     *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", SO_PASSRIGHTS)),
-    *_make_rules("sendmsg"),  # for the service manager
     *_make_rules("wait4"),  # to reap its children on exit
 )
 """So does the warden: the connections to the agent and the helper, rtnetlink, and its records."""
