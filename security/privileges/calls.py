@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import Final
 
 from wesher.common.host.addresses import IPV6_ADDR_PREFERENCES
+from wesher.common.service.running_helper import FIRST_SETTINGS_FD
 from wesher.launcher.sandbox import profiles
 from wesher.launcher.sandbox.profiles import (
     AGENT_PROFILE,
@@ -64,6 +65,7 @@ _ARGUMENTS: Final = {
     "setsockopt": ("fd", "level", "option"),
     "socket": ("domain", "type", "protocol"),
     "tgkill": ("process",),
+    **dict.fromkeys(("pwrite64", "write", "writev"), ("fd",)),
 }
 
 _LEVELS: Final = {
@@ -95,6 +97,7 @@ _OPTIONS: Final = {
 }
 _NAMES: Final[Mapping[str, Mapping[int, str]]] = {
     "command": _named(fcntl, "F_GETFD F_SETFD F_GETFL F_SETFL F_OFD_SETLK F_DUPFD_CLOEXEC"),
+    "fd": {FIRST_SETTINGS_FD: "that of the settings file"},
     "request": {
         **_named(termios, "TCGETS FIONBIO FIONREAD FIOCLEX"),
         **_named(profiles, "TCGETS2"),

@@ -223,4 +223,5 @@ def test_a_rollback_an_upgrade_and_a_kill_of_either_process_lose_no_packet(team:
                 return len(list_helpers_processes(web1).items() - before.items()) == 2
 
             until(are_both_new, 20, "both processes have been replaced")
+            team.site.await_no_complaint("web1")  # its agent restarts too
             assert_works(team, upgraded=("web1",))
