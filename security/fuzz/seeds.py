@@ -23,7 +23,7 @@ from security.fuzz.targets import TARGETS, door, hosts, packet, state_file, stre
 from tests.lab.compression import compress
 from tests.lab.owner import Owner
 from wesher.agent.helper.client import encode_request
-from wesher.agent.mesh.carrier_format import encode_packets
+from wesher.agent.mesh.relay.carrier_format import encode_packets
 from wesher.agent.mesh.traversal.datagrams import Go, Locate, Located, Offer, Probe, Ready, SizeProbe, encode_traversal
 from wesher.common.dns.messages import encode_query
 from wesher.common.metadata import node as node_meta

@@ -239,7 +239,7 @@ def test_only_the_command_line_starts_processes() -> None:
 def test_the_checks_themselves_can_fail() -> None:
     """Each check finds its kind of fault in an invented graph."""
     assert find_cycles({"a": {"b"}, "b": {"a"}})
-    assert find_misplaced_imports({"wesher.agent.mesh.peer_selection": {"cryptography.hazmat"}})
+    assert find_misplaced_imports({"wesher.agent.mesh.peers.peer_selection": {"cryptography.hazmat"}})
     assert set(find_imports("if TYPE_CHECKING:\n    import os\nelse:\n    import time\nfrom socket import socket")) == {
         "time",
         "socket",

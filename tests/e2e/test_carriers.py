@@ -29,8 +29,8 @@ from tests.lab.mesh import CLUSTER_KEY, await_mesh, managed_names, read_metrics,
 from tests.lab.namespaces import inside
 from tests.lab.owned_daemons import OWNED, Begin, approve, key_of, start_approved, with_and_without_owner
 from tests.lab.split_layout import start_agent, start_split
-from wesher.agent.mesh.carrier_admission import MAX_CARRIERS, Standing
-from wesher.agent.mesh.carrier_format import encode_packets, encode_preamble
+from wesher.agent.mesh.relay.carrier_admission import MAX_CARRIERS, Standing
+from wesher.agent.mesh.relay.carrier_format import encode_packets, encode_preamble
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

@@ -11,7 +11,7 @@ from tests.lab import Lab, Node, Router, make_public, until
 from tests.lab.dozing import await_dozing
 from tests.lab.mesh import await_mesh
 from tests.lab.owned_daemons import start_approved
-from wesher.agent.mesh.revocation_sources import VISIT_INTERVAL_S
+from wesher.agent.mesh.keys.revocation_sources import VISIT_INTERVAL_S
 from wesher.agent.tunnels.path_monitor import CHECK_INTERVAL_S
 
 pytestmark = [pytest.mark.root, pytest.mark.nightly, pytest.mark.hosts("plain", because="it makes its own networks")]

@@ -12,7 +12,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Any, Final, NamedTuple
 
 from tests.lab.owner import NET, Owner
-from wesher.agent.mesh import carrier_format as carrier
+from wesher.agent.mesh.relay import carrier_format as carrier
 from wesher.agent.mesh.traversal import datagrams as traversal
 from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
 from wesher.common.admission.grants import Grant

@@ -28,7 +28,7 @@ from wesher.admin.control import answers, command_answers
 from wesher.admin.diagnosis.checkup import Checkup
 from wesher.admin.guests.tunnels import GuestTunnel
 from wesher.agent.api.metrics import format_metrics
-from wesher.agent.mesh.peer_selection import make_refusal
+from wesher.agent.mesh.peers.peer_selection import make_refusal
 from wesher.cli.main import cli
 from wesher.cli.options import make_click_option
 from wesher.cli.setup import guest

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from privhelper.bounds import Address
 from tests.lab.owner import NET, Owner
-from wesher.agent.mesh.ownership import Ownership
+from wesher.agent.mesh.keys.ownership import Ownership
 from wesher.agent.swim.config import SwimConfig
 from wesher.agent.swim.door import Door
 from wesher.agent.swim.event import Event, StatementsReceived

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields, replace
 from typing import Any
 
-from wesher.agent.mesh.peer_selection import Policy
+from wesher.agent.mesh.peers.peer_selection import Policy
 from wesher.warden.options import Pinned
 
 

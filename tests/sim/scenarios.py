@@ -33,8 +33,8 @@ from tests.sim.world.dozing import dozing_day
 from tests.sim.world.second_day import second_day
 from tests.sim.world.slow import slow_second_day
 from wesher.agent.keys.rotation import MAX_SWITCH_DELAY_S, MIN_APPLY_INTERVAL_S
-from wesher.agent.mesh.backoff import MAX_DELAY_S
-from wesher.agent.mesh.own_address import INITIAL_MOVE_DELAY_S
+from wesher.agent.mesh.address.own_address import INITIAL_MOVE_DELAY_S
+from wesher.agent.mesh.discovery.backoff import MAX_DELAY_S
 from wesher.agent.swim.config import SwimConfig, suspicion_timeout
 from wesher.agent.swim.name_takeovers import TAKEOVER_TIMEOUT_S
 from wesher.agent.tunnels.peer_sync import RETRY_INTERVAL_S

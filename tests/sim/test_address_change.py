@@ -12,7 +12,7 @@ from tests.sim.machine import SimulatedMachine
 from tests.sim.network import KEY
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
-from wesher.agent.mesh.retention import LEFT_PEER_RETENTION_S
+from wesher.agent.mesh.peers.retention import LEFT_PEER_RETENTION_S
 from wesher.agent.swim.member import Member
 from wesher.common.wire.codec import encode
 from wesher.common.wire.keyring import Keyring

@@ -12,8 +12,8 @@ from tests.sim.world.internet import Kind, Packet, Site
 from tests.sim.world.second_day import World, lose_agent
 from tests.sim.world.traffic import Traffic
 from wesher.agent import local_node
-from wesher.agent.mesh.carrier_format import HEADER
 from wesher.agent.mesh.paths.tunnel_silence import PATIENCE_S
+from wesher.agent.mesh.relay.carrier_format import HEADER
 from wesher.agent.swim.io import StreamData
 from wesher.agent.swim.streams.server import ADDRESS_CHECK_TIMEOUT_S
 from wesher.agent.tunnels import path_monitor

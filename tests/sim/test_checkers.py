@@ -14,7 +14,7 @@ from tests.sim.run import run
 from tests.sim.scenarios import start_mesh, stop
 from tests.sim.virtual_system import virtual_system
 from wesher.agent.helper.client import HelperClient
-from wesher.agent.mesh import peer_selection
+from wesher.agent.mesh.peers import peer_selection
 from wesher.agent.swim.membership import Membership
 from wesher.warden.protocol import Op
 
@@ -155,7 +155,7 @@ def test_an_unhandled_error_is_a_fault(monkeypatch):
 
 def test_a_restart_that_loses_tunnels_is_a_fault(monkeypatch):
     """The agent does not take over its helper's peers here."""
-    monkeypatch.setattr("wesher.agent.mesh.retention.RetainedPeers.adopt", lambda self, peers: None)
+    monkeypatch.setattr("wesher.agent.mesh.peers.retention.RetainedPeers.adopt", lambda self, peers: None)
     assert ends_with_fault("has lost the tunnels to", "agents_are_restarted")
 
 
@@ -165,7 +165,7 @@ def test_a_restart_that_loses_tunnels_is_a_fault(monkeypatch):
         ("wesher.agent.tunnels.peer_sync.PeerSync.request_sync", "some_crash", "does not have"),
         ("wesher.agent.swim.membership.Membership._refute", "some_are_paused", "for alive"),
         ("wesher.agent.tunnels.address_conflict.find_better_claimant", "names_collide", "in force as it is"),
-        ("wesher.agent.mesh.known_nodes.KnownNodes.forget", "some_are_forgotten", "still remembers"),
+        ("wesher.agent.mesh.discovery.known_nodes.KnownNodes.forget", "some_are_forgotten", "still remembers"),
     ],
 )
 def test_an_incomplete_mesh_is_a_fault(monkeypatch, broken, scenario, problem):
@@ -181,7 +181,7 @@ def test_a_mesh_that_does_not_search_for_lost_members_stays_incomplete(monkeypat
     async def forget_it(self):
         pass
 
-    monkeypatch.setattr("wesher.agent.mesh.known_nodes.KnownNodes.observe", lambda *_: None)
+    monkeypatch.setattr("wesher.agent.mesh.discovery.known_nodes.KnownNodes.observe", lambda *_: None)
     monkeypatch.setattr("wesher.agent.discovery.join.ClusterJoin.keep_retrying", forget_it)
     monkeypatch.setattr("wesher.agent.swim.node.Node._start_push_pull", lambda self, now: None)
     assert ends_with_fault("for alive", "half_is_cut_off", range(30))

@@ -16,7 +16,7 @@ from tests.sim.world.second_day import HEAL_AFTER_CLOCK_WITHIN_S, World
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from tests.sim.world.wireguard import REJECT_AFTER_TIME_S
-from wesher.agent.mesh.unanswered import make_bitmap
+from wesher.agent.mesh.paths.unanswered import make_bitmap
 from wesher.common.metadata.node import decode
 from wesher.common.wire.endpoint import Endpoint
 

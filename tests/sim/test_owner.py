@@ -11,8 +11,8 @@ from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
-from wesher.agent.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S
-from wesher.agent.mesh.known_nodes import FORGET_TRANSIENT_AFTER_S
+from wesher.agent.mesh.discovery.backoff import MAX_DELAY_AFTER_LEAVE_S
+from wesher.agent.mesh.discovery.known_nodes import FORGET_TRANSIENT_AFTER_S
 from wesher.agent.problems import MIN_SUSPICIONS
 
 

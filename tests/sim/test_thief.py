@@ -18,7 +18,7 @@ from tests.sim.world.owned import OwnedWorld
 from tests.sim.world.second_day import World
 from tests.sim.world.thief import Proxy, Tactics, Thief, expect_revocation, restart, steal
 from tests.sim.world.traffic import Traffic
-from wesher.agent.mesh.revocation_sources import RevocationSources
+from wesher.agent.mesh.keys.revocation_sources import RevocationSources
 from wesher.common.wire.extensions import AddressReport
 from wesher.warden.addressing import derive
 

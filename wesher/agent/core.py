@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Final
 
 from wesher.agent.helper.session import HelperSession
 from wesher.agent.local_node import LocalNode, encode_own_metadata
-from wesher.agent.mesh.known_nodes import KnownNodes
-from wesher.agent.mesh.metadata_format_selection import MetaFormatSelector
-from wesher.agent.mesh.own_address import choose_first_incarnation
-from wesher.agent.mesh.ownership import Ownership
-from wesher.agent.mesh.revocation_sources import RevocationSources
+from wesher.agent.mesh.address.own_address import choose_first_incarnation
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
+from wesher.agent.mesh.keys.ownership import Ownership
+from wesher.agent.mesh.keys.revocation_sources import RevocationSources
+from wesher.agent.mesh.reports.metadata_format_selection import MetaFormatSelector
 from wesher.agent.swim.config import SwimConfig
 from wesher.agent.swim.event import (
     AddressesChanged,

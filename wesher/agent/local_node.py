@@ -3,8 +3,8 @@
 Members learn these values from its metadata, and the next run reads them from the state file. Both are produced here
 and nowhere else. A change is saved before it is advertised, because members rely on it surviving a restart.
 
-The format of the metadata depends on the Go nodes in the mesh (mesh/metadata_format_selection.py). They log an error
-for metadata they can't read, so a node that doesn't know the format yet looks at the members before it joins them.
+The format of the metadata depends on the Go nodes in the mesh (mesh/reports/metadata_format_selection.py). They log
+an error for metadata they can't read, so a node that doesn't know the format yet looks at the members before it joins.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from typing import Final
 
 from privhelper.bounds import Address
 from wesher.agent.helper.session import HelperSession
-from wesher.agent.mesh.known_nodes import KnownNodes
-from wesher.agent.mesh.metadata_format_selection import MetaFormatSelector, read_go_format
-from wesher.agent.mesh.ownership import Ownership
-from wesher.agent.mesh.revocation_sources import RevocationSources
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
+from wesher.agent.mesh.keys.ownership import Ownership
+from wesher.agent.mesh.keys.revocation_sources import RevocationSources
+from wesher.agent.mesh.reports.metadata_format_selection import MetaFormatSelector, read_go_format
 from wesher.agent.swim.event import PushPullFinished, ViewQueryFinished
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
@@ -83,7 +83,7 @@ def encode_own_metadata(
     """Return this node's metadata, with as many of the keys' `fingerprints` as fit.
 
     Pass the most important fingerprints first: those of the primary key and of a pending one. `unanswered` is the
-    bitmap of the peers that don't answer this node's handshakes (mesh/unanswered.py).
+    bitmap of the peers that don't answer this node's handshakes (mesh/paths/unanswered.py).
     """
     flags = (RELAY_FLAG | CARRIER_FLAG) if is_relay else 0
     meta = NodeMeta(

@@ -6,7 +6,8 @@ as long as some public node can relay for it.
 
 Clocks matter in two ways. A node takes its first incarnation from its clock, and ignores members whose incarnation is
 decades ahead of it (swim/members.py). WireGuard also rejects a handshake that is older than the last one with the same
-key, so a clock that has gone back is worth mentioning, but only while handshakes go unanswered (mesh/unanswered.py).
+key, so a clock that has gone back is worth mentioning, but only while handshakes go unanswered
+(mesh/paths/unanswered.py).
 """
 
 from __future__ import annotations

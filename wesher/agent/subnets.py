@@ -23,8 +23,8 @@ from typing import Any, Final
 from privhelper.bounds import Network
 from wesher.agent.core import Core
 from wesher.agent.events import EventHistory
-from wesher.agent.mesh.gateways import SubnetHealth
-from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
+from wesher.agent.mesh.peers.gateways import SubnetHealth
 from wesher.agent.swim.node import Node
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.common.config.options import Route

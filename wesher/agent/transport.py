@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from privhelper.bounds import Address
 from wesher.agent.dialler import Dialler
-from wesher.agent.mesh import carrier_format as carrier
-from wesher.agent.mesh.packet_watch import PacketWatch
+from wesher.agent.mesh.paths.packet_watch import PacketWatch
+from wesher.agent.mesh.relay import carrier_format as carrier
 from wesher.agent.mesh.traversal import datagrams as traversal
 from wesher.agent.mesh.traversal.demand import Demand
 from wesher.agent.relay.batches import BATCH_ANCILLARY_BYTES, enable_batches, send_batch, send_first, split_batch

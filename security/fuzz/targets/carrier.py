@@ -7,7 +7,7 @@ Promises:
 - The packets are exactly what was sent, wherever TCP has cut the stream.
 """
 
-from wesher.agent.mesh.carrier_format import PacketReader, encode_packets, read_preamble
+from wesher.agent.mesh.relay.carrier_format import PacketReader, encode_packets, read_preamble
 from wesher.common.wire.errors import WireError
 
 

@@ -26,7 +26,7 @@ from security.fuzz.tape import Tape
 from tests.lab.compression import compress_message
 from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, GossipNode, Network, make_keys, make_ownership
 from tests.lab.owner import Owner
-from wesher.agent.mesh.revocation_digests import hash_revocations
+from wesher.agent.mesh.keys.revocation_digests import hash_revocations
 from wesher.agent.swim.event import Event, PushPullFinished, StatementsReceived, ViewQueryFinished
 from wesher.agent.swim.io import ALL_ON_LINK
 from wesher.agent.swim.member import Member

@@ -24,7 +24,7 @@ from nacl.public import PrivateKey
 
 from privhelper.bounds import Address, Network
 from wesher.agent.api.topology import rules_report_to_json
-from wesher.agent.mesh.rules_report import make_rules_report
+from wesher.agent.mesh.reports.rules_report import make_rules_report
 from wesher.common.admission.encoding import encode_key
 from wesher.common.admission.token import Invitation, TokenContact, encode_token
 from wesher.common.config.changes import check_settings, parse_changes

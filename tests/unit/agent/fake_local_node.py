@@ -11,10 +11,10 @@ from typing import Any
 
 from tests.lab.owner import NET, Owner
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.known_nodes import KnownNodes
-from wesher.agent.mesh.metadata_format_selection import MetaFormatSelector
-from wesher.agent.mesh.ownership import Ownership
-from wesher.agent.mesh.revocation_sources import RevocationSources
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
+from wesher.agent.mesh.keys.ownership import Ownership
+from wesher.agent.mesh.keys.revocation_sources import RevocationSources
+from wesher.agent.mesh.reports.metadata_format_selection import MetaFormatSelector
 from wesher.agent.swim.io import Connect
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport

@@ -16,8 +16,8 @@ from tests.unit.agent.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.discovery.discovery import MemberDiscovery
 from wesher.agent.discovery.join import MAX_CONCURRENT_CONTACTS, ClusterJoin, _find_contact_fault
 from wesher.agent.discovery.member_addresses import MemberAddresses
-from wesher.agent.mesh.backoff import Backoff
-from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.discovery.backoff import Backoff
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
 from wesher.agent.swim.event import PushPullFinished
 from wesher.common.config.options import Contact, parse_join
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta

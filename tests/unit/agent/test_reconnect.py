@@ -16,8 +16,8 @@ from privhelper.bounds import Address
 from tests.lab import bound
 from tests.unit.agent.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.discovery.reconnect import MAX_CONCURRENT_EXCHANGES, Reconnector
-from wesher.agent.mesh.backoff import RetrySchedule
-from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.discovery.backoff import RetrySchedule
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
 from wesher.agent.swim.event import PushPullFinished
 from wesher.common.admission.statements import Statements
 from wesher.common.state.saved_state import LastState, SavedNode

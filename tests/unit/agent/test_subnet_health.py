@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from wesher.agent import subnets
-from wesher.agent.mesh.gateways import FAILURES_UNTIL_SILENT
+from wesher.agent.mesh.peers.gateways import FAILURES_UNTIL_SILENT
 from wesher.agent.subnets import SubnetProbe
 from wesher.common.config.options import Route
 from wesher.common.ipc.verdicts import format_verdicts

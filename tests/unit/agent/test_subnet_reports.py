@@ -11,7 +11,7 @@ import pytest
 from tests.unit.agent.mesh.members import NET, key, member
 from wesher.agent import subnets
 from wesher.agent.events import EventHistory
-from wesher.agent.mesh.gateways import Gateway
+from wesher.agent.mesh.peers.gateways import Gateway
 from wesher.agent.subnets import MISSING_AFTER_S, SubnetReport
 from wesher.agent.swim.member import Member
 from wesher.common.config.options import parse_routes

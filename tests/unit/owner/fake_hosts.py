@@ -25,7 +25,7 @@ from nacl.public import PrivateKey
 from privhelper.bounds import Address, Network
 from wesher.admin.connections.search import select
 from wesher.agent.api.topology import rules_report_to_json
-from wesher.agent.mesh.rules_report import make_rules_report
+from wesher.agent.mesh.reports.rules_report import make_rules_report
 from wesher.common.admission.statements import Certificate, Statements
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
 from wesher.common.config.changes import add_resets, check_settings, parse_changes

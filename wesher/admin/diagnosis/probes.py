@@ -14,8 +14,9 @@ The third kind is inconclusive if the node replies to the source port anyway, as
 or sees this host at another address. Broadcasts that ride on an answer are dropped, since nodes send each several
 times.
 
-If this node would ask others for its address (mesh/nat.py), the probe asks too. The other node then connects back and
-pings this one by name, and while no daemon is running, `OwnPort` answers in its place. Go nodes ignore the question.
+If this node would ask others for its address (mesh/address/nat.py), the probe asks too. The other node then connects
+back and pings this one by name, and while no daemon is running, `OwnPort` answers in its place. Go nodes ignore the
+question.
 """
 
 from __future__ import annotations

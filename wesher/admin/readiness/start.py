@@ -151,8 +151,8 @@ class PlannedStart:
 
     @cached_property
     def address_report(self) -> AddressReport | None:
-        """What the nodes in --join say about this node's address (wesher/agent/mesh/nat.py), or None if none has
-        answered or the address is fixed. The first access may probe them."""
+        """What the nodes in --join say about this node's address (wesher/agent/mesh/address/nat.py), or None if none
+        has answered or the address is fixed. The first access may probe them."""
         advertised, _ = self.advertised_addr
         contact_results = self.contact_results
         if advertised is None:

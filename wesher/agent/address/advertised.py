@@ -17,8 +17,8 @@ from privhelper.bounds import Address
 from wesher.agent.dialler import Dialler
 from wesher.agent.discovery.join import resolve
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, Backoff
-from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.discovery.backoff import MAX_DELAY_AFTER_LEAVE_S, Backoff
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
 from wesher.agent.swim.member import Identity
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport

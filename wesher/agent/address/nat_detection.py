@@ -2,7 +2,7 @@
 
 A cloud server sees only the private address that its public one is translated to, and a node behind NAT or a firewall
 can't accept connections at all. Neither can tell that by itself, so unless its address is configured, a node asks a few
-members to call it back before it joins them (address requests in wire/extensions.py). mesh/nat.py decides what
+members to call it back before it joins them (address requests in wire/extensions.py). mesh/address/nat.py decides what
 follows from the answers.
 
 The node asks again when a farther member appears, after a suspicion or missed pings, when its own address changes, and
@@ -26,8 +26,7 @@ from privhelper.bounds import Address
 from wesher.agent.address.advertised import resolve_contacts
 from wesher.agent.discovery.join import list_endpoints
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.known_nodes import KnownNodes
-from wesher.agent.mesh.nat import (
+from wesher.agent.mesh.address.nat import (
     Advertisement,
     Decision,
     Facts,
@@ -40,6 +39,7 @@ from wesher.agent.mesh.nat import (
     outranks_all,
     recall_advertisement,
 )
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
 from wesher.agent.swim.event import ViewQueryFinished
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
@@ -325,7 +325,7 @@ class NatDetector:
         return AddressAnswer(asked, view.address)
 
     def _apply(self, decision: Decision) -> None:
-        """Keep the findings of a `decision` from mesh/nat.py, and carry it out."""
+        """Keep the findings of a `decision` from mesh/address/nat.py, and carry it out."""
         self._findings = decision.findings
         self._node.identity.has_refusing_router = decision.findings.has_refusing_router
         if decision.alternate_ip is not None:

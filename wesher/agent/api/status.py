@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from privhelper.bounds import LOOPBACK, Address
 from wesher.agent.helper.session import HelperSession
-from wesher.agent.mesh.ownership import Ownership
-from wesher.agent.mesh.peer_selection import Refusal
+from wesher.agent.mesh.keys.ownership import Ownership
+from wesher.agent.mesh.peers.peer_selection import Refusal
 from wesher.agent.mesh.traversal.attempts import RelayReason
 from wesher.agent.swim.member import Member
 from wesher.common.admission.statements import Certificate

@@ -19,9 +19,9 @@ from wesher.agent.discovery.join import ClusterJoin, list_endpoints
 from wesher.agent.discovery.member_addresses import MemberAddresses
 from wesher.agent.discovery.reconnect import Reconnector
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.backoff import Backoff, RetrySchedule
-from wesher.agent.mesh.known_nodes import KnownNodes
-from wesher.agent.mesh.other_net import describe_other_net
+from wesher.agent.mesh.address.other_net import describe_other_net
+from wesher.agent.mesh.discovery.backoff import Backoff, RetrySchedule
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
 from wesher.agent.swim.event import (
     DozeEnded,
     Event,

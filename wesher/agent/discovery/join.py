@@ -23,7 +23,7 @@ from random import Random
 from typing import Any, Final
 
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.backoff import Backoff
+from wesher.agent.mesh.discovery.backoff import Backoff
 from wesher.agent.swim.event import (
     PushPullFinished,
     TurnedAway,

@@ -14,8 +14,8 @@ from typing import Final
 
 from privhelper.bounds import Address
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySchedule
-from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.discovery.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySchedule
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.waiting import wait_for_event

@@ -15,8 +15,8 @@ from typing import Final
 
 from privhelper.bounds import Address
 from wesher.agent.helper.client import HelperClient, HelperGone, HelperRefused, PinnedPolicy
-from wesher.agent.mesh.own_address import order_first_attempts, restore_address_claim
-from wesher.agent.mesh.peer_selection import Policy
+from wesher.agent.mesh.address.own_address import order_first_attempts, restore_address_claim
+from wesher.agent.mesh.peers.peer_selection import Policy
 from wesher.common.config.agent import AgentConfig
 from wesher.common.config.options import describe_value
 from wesher.common.host.clock import seconds_since_2020

@@ -1,4 +1,4 @@
-"""The task that polls the sources in mesh/revocation_sources.py, so that no member can hide a revocation.
+"""The task that polls the sources in mesh/keys/revocation_sources.py, so that no member can hide a revocation.
 
 A dozing node (probing/dozing.py) puts its visits off, because a revoked node does it no harm while no packet passes.
 At the first packet, it makes up for all of them at once. So whenever it is in use, it knows all that it would have
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from wesher.agent.core import Core
-from wesher.agent.mesh.revocation_sources import VISIT_INTERVAL_S, find_revocation_source
+from wesher.agent.mesh.keys.revocation_sources import VISIT_INTERVAL_S, find_revocation_source
 from wesher.agent.swim.event import PushPullFinished, StatementsReceived
 from wesher.agent.swim.probing.dozing import DOZING_CHECK_S
 from wesher.common.admission.statements import read_chain

@@ -27,8 +27,8 @@ from typing import Any, Final
 
 from wesher.agent.events import EventHistory, LogRateLimit
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.key_holders import KeyHolders, find_key_holders
-from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
+from wesher.agent.mesh.keys.key_holders import KeyHolders, find_key_holders
 from wesher.agent.swim.node import Node
 from wesher.agent.waiting import wait_for_event
 from wesher.common.host.clock import monotonic, seconds_since_2020

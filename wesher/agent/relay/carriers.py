@@ -6,7 +6,7 @@ To WireGuard, a carrier is the endpoint 127.0.0.1 with the port of its own UDP s
 endpoint when paths/selection.py runs out of others, and the relay learns it from the first authentic packet, as it
 would any other. Gossip and relayed packets then travel through the tunnel as usual.
 
-mesh/carrier_format.py has the format, and mesh/carrier_admission.py decides which carriers a relay keeps.
+mesh/relay/carrier_format.py has the format, and mesh/relay/carrier_admission.py decides which carriers a relay keeps.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from typing import Final
 
 from privhelper.bounds import LOOPBACK, Address, is_foreign_unicast
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.carrier_admission import GRACE_S, MAX_NONCES, HandshakeLimit, Standing, find_surplus
-from wesher.agent.mesh.carrier_format import (
+from wesher.agent.mesh.relay.carrier_admission import GRACE_S, MAX_NONCES, HandshakeLimit, Standing, find_surplus
+from wesher.agent.mesh.relay.carrier_format import (
     MAX_PACKET_BYTES,
     NONCE_BYTES,
     PREAMBLE_BYTES,

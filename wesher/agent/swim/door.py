@@ -35,7 +35,7 @@ _OWN_TYPES: Final = (MessageType.ENVELOPE, MessageType.KNOCK, MessageType.KNOCK_
 
 
 class Authority(Protocol):
-    """What the door needs to know about the owners' decisions. mesh/ownership.py implements and explains it."""
+    """What the door needs to know about the owners' decisions. mesh/keys/ownership.py implements and explains it."""
 
     @property
     def public_key(self) -> bytes: ...

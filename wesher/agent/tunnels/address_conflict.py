@@ -1,7 +1,7 @@
 """Moving this node to another overlay address when a live member has a better claim to the current one.
 
 A node's possible addresses are derived from its name, and an *attempt* is the number of one of them.
-mesh/address_claims.py decides which claim is better. A move takes three steps:
+mesh/peers/address_claims.py decides which claim is better. A move takes three steps:
 
     1   Wait (see MoveBackoff), because the conflict may resolve itself.
     2   Ask the helper for the next of this node's possible addresses that no known member has. If a local network
@@ -24,8 +24,8 @@ from typing import Final
 from privhelper.bounds import Address, Network
 from wesher.agent.helper.client import HelperClient, HelperRefused
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.known_nodes import KnownNodes
-from wesher.agent.mesh.own_address import MoveBackoff, find_better_claimant, find_free_attempts
+from wesher.agent.mesh.address.own_address import MoveBackoff, find_better_claimant, find_free_attempts
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
 from wesher.agent.swim.members import Subset
 from wesher.agent.swim.node import Node
 from wesher.agent.tunnels.peer_sync import PeerSync

@@ -1,12 +1,18 @@
-"""Choosing the gateway for each accepted subnet. The rules are in mesh/gateways.py; this module gathers their input."""
+"""Choosing the gateway for each accepted subnet. This gathers the input for the rules in mesh/peers/gateways.py."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from privhelper.bounds import Network
-from wesher.agent.mesh.gateways import SUSPICION_DELAY_S, Gateway, GatewayLiveness, get_network_bits, rank_gateways
-from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
+from wesher.agent.mesh.peers.gateways import (
+    SUSPICION_DELAY_S,
+    Gateway,
+    GatewayLiveness,
+    get_network_bits,
+    rank_gateways,
+)
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.common.config.options import Route

@@ -25,7 +25,7 @@ from privhelper.bounds import Address, is_nat_endpoint
 from wesher.agent.discovery.member_addresses import MemberAddresses
 from wesher.agent.helper.client import HelperClient
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
 from wesher.agent.mesh.paths.order import Path, Reach, RelayPeer
 from wesher.agent.mesh.paths.selection import Paths
 from wesher.agent.relay.carriers import Carriers
@@ -305,7 +305,7 @@ class PathMonitor:
         return self._paths.list_reopenable(self._peers.values(), is_hidden=self._node.identity.is_hidden)
 
     def forget_timestamp(self, public_key: bytes) -> None:
-        """Schedule a reset after which WireGuard accepts older handshakes from the peer (mesh/unanswered.py)."""
+        """Schedule a reset after which WireGuard accepts older handshakes from the peer (mesh/paths/unanswered.py)."""
         self._queued_path_updates.append(partial(self._paths.forget_timestamp, public_key))
         self._request_sync()
 

@@ -1,4 +1,4 @@
-"""Making the helper's peers the wanted ones. mesh/installed_peers.py decides which requests that takes."""
+"""Making the helper's peers the wanted ones. mesh/peers/installed_peers.py decides which requests that takes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from wesher.agent.helper.client import HelperClient, HelperRefused
 from wesher.agent.helper.session import HelperSession
-from wesher.agent.mesh.installed_peers import InstalledPeers, Statuses
+from wesher.agent.mesh.peers.installed_peers import InstalledPeers, Statuses
 from wesher.warden.protocol import MAX_PEER_RECORDS, Peer
 from wesher.warden.rules import PeerVerdict
 

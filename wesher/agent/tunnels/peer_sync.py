@@ -23,11 +23,11 @@ from privhelper.bounds import Address, Network
 from wesher.agent.events import LogRateLimit
 from wesher.agent.helper.client import HelperClient, HelperRefused, NameReport
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.doubted_peers import TEST_INTERVAL_S, DoubtedPeers
-from wesher.agent.mesh.known_nodes import KnownNodes
-from wesher.agent.mesh.new_names import NewNames
-from wesher.agent.mesh.peer_selection import PeerSelector, Refusal, find_double_names, make_refusal
-from wesher.agent.mesh.retention import RetainedPeers
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
+from wesher.agent.mesh.peers.doubted_peers import TEST_INTERVAL_S, DoubtedPeers
+from wesher.agent.mesh.peers.new_names import NewNames
+from wesher.agent.mesh.peers.peer_selection import PeerSelector, Refusal, find_double_names, make_refusal
+from wesher.agent.mesh.peers.retention import RetainedPeers
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
@@ -243,8 +243,8 @@ class PeerSync:
     async def watch_counters(self) -> None:
         """Act on each reading of WireGuard's counters, until cancelled.
 
-        A deferred name (mesh/new_names.py) is written as soon as its tunnel works, and a doubted peer
-        (mesh/doubted_peers.py) is removed as soon as its tunnel doesn't."""
+        A deferred name (mesh/peers/new_names.py) is written as soon as its tunnel works, and a doubted peer
+        (mesh/peers/doubted_peers.py) is removed as soon as its tunnel doesn't."""
         while True:
             within_s = TEST_INTERVAL_S if self._doubted.peers else inf
             statuses = await self.path_monitor.read_counters(within_s=within_s)
@@ -348,7 +348,7 @@ class PeerSync:
 
     def _update_retained_peers(self, now: float) -> None:
         """Set `_retained_peers` to the peers that keep their tunnel although their member isn't live: those in a grace
-        period (mesh/retention.py), and those whose tunnel still works (mesh/doubted_peers.py)."""
+        period (mesh/peers/retention.py), and those whose tunnel still works (mesh/peers/doubted_peers.py)."""
         peers_in_grace = self._update_grace_periods(now)
         self._update_doubted_peers(names_in_grace={peer.name for peer in peers_in_grace})
 
@@ -379,8 +379,8 @@ class PeerSync:
     def _update_doubted_peers(self, names_in_grace: Set[str]) -> None:
         """Set `_doubted` to the peers that gossip says are gone but whose tunnel still works, and test those tunnels.
 
-        Only peers with a certificate qualify, because gossip alone must not remove them (mesh/doubted_peers.py). The
-        `names_in_grace` are skipped, because their grace period keeps their tunnel anyway."""
+        Only peers with a certificate qualify, because gossip alone must not remove them (mesh/peers/doubted_peers.py).
+        The `names_in_grace` are skipped, because their grace period keeps their tunnel anyway."""
         pinned = self._local_node.session.pinned
 
         # To avoid checking every peer, look only at members that have changed, or weren't live at the last sync.

@@ -18,7 +18,7 @@ from privhelper.bounds import LOOPBACK, Address
 from wesher.agent.dialler import HangUp
 from wesher.agent.helper.client import HelperClient, HelperGone, PinnedPolicy
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.rules_report import make_policy, make_rules_report
+from wesher.agent.mesh.reports.rules_report import make_policy, make_rules_report
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport

@@ -5,7 +5,7 @@ dropped this node meanwhile, and a local or punched path belongs to the last net
 show that, so each tunnel is tested at once, and reopened unless it answers within a few round trips.
 
 Reopening them all would save that moment, but lose the packets in flight whenever a route flaps. And after the clock
-has gone back, a peer refuses new handshakes while the old session still works (mesh/unanswered.py).
+has gone back, a peer refuses new handshakes while the old session still works (mesh/paths/unanswered.py).
 
 A node that stops dozing (probing/dozing.py) tests its watcher's tunnel in the same way. If that is because heartbeats
 have stopped, most of the time for healing is already over.

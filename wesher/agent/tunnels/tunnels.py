@@ -7,8 +7,8 @@ from typing import Any
 
 from wesher.agent.core import Core
 from wesher.agent.helper.client import HelperClient
-from wesher.agent.mesh.own_address import MoveBackoff
-from wesher.agent.mesh.retention import RetainedPeers, restore_saved_peers
+from wesher.agent.mesh.address.own_address import MoveBackoff
+from wesher.agent.mesh.peers.retention import RetainedPeers, restore_saved_peers
 from wesher.agent.mesh.traversal.datagrams import SizeProbe, TraversalMessage
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.relay.index_file import RelayIndexFile

@@ -1,7 +1,7 @@
 """The task that gets handshakes accepted again after a node's clock has gone back.
 
 It advertises which peers ignore this node's handshakes, and resets the peers that say the same of this node.
-mesh/unanswered.py has the reason and the rules."""
+mesh/paths/unanswered.py has the reason and the rules."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from math import inf
 from typing import Final
 
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.unanswered import RequestedResets, UnansweredPeers, make_bitmap
+from wesher.agent.mesh.paths.unanswered import RequestedResets, UnansweredPeers, make_bitmap
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.tunnels.path_monitor import PathMonitor

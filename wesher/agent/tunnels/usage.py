@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from privhelper.bounds import Address
-from wesher.agent.mesh.packet_watch import PacketWatch
+from wesher.agent.mesh.paths.packet_watch import PacketWatch
 from wesher.agent.mesh.traversal.demand import Demand
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport

@@ -1,4 +1,4 @@
-"""Which member's answer shows how others reach this node. mesh/nat.py explains the rules, and acts on the answer."""
+"""Which member's answer shows how others reach this node. mesh/address/nat.py explains the rules, and acts on it."""
 
 from __future__ import annotations
 

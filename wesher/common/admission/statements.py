@@ -4,9 +4,9 @@ wesher/warden/owner.py has their bytes. A certificate admits one node, a token a
 prefix at an address in its range, and a revocation excludes a node's key or a token's for good.
 
 A statement is valid by its signature, no matter who delivers it, and it stays in the set until its key is revoked. No
-clocks are compared, not even for a token that has expired (mesh/ownership.py), so all members converge on the same set
-in whatever order the statements arrive. If several owners have signed the same thing, each signature is kept, so that
-it outlasts the removal of any one of them. Unknown kinds of statements are ignored, which leaves room for new ones.
+clocks are compared, not even for a token that has expired (mesh/keys/ownership.py), so all members converge on the same
+set in whatever order the statements arrive. If several owners have signed the same thing, each signature is kept, so
+that it outlasts the removal of any one of them. Unknown kinds of statements are ignored, to leave room for new ones.
 
 Certificates that a token has signed are not in the set, or machines that come and go would fill it.
 """

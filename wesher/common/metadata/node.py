@@ -22,7 +22,8 @@ that use the other. This module reads both, and writes whichever the caller choo
     kind 4              the version of wesher that the node runs: 1 to 16 ASCII letters, digits, and `.+-~_`
     kind 5              the subnets that the node advertises (advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
-    kind 7              a bitmap of the peers that don't answer its handshakes (mesh/unanswered.py), u64 big-endian
+    kind 7              a bitmap of the peers that don't answer its handshakes (mesh/paths/unanswered.py), u64
+                        big-endian
     kind 8              the prefix length of the node's overlay net, u8. Only nodes without an owner have this field,
                         because a certificate is only valid in one net
 
@@ -131,7 +132,7 @@ class MetaError(ValueError):
 @dataclass(frozen=True, slots=True)
 class AddressClaim:
     """A Python node's claim to its overlay address. When two nodes collide, their claims decide which one keeps it
-    (mesh/address_claims.py). Values out of range raise ValueError.
+    (mesh/peers/address_claims.py). Values out of range raise ValueError.
 
     attempt       0-15: which of the addresses derived from the name it is; 255: set by `--address`
     claim_time    when the node took the address, in whole seconds since 2020-01-01 UTC, u32

@@ -164,7 +164,7 @@ class SavedState:
     ended_incarnations    the names of members that are gone, each with its last incarnation (u32); see
                           swim/ended_incarnations.py
     statements            the owners' statements and this node's certificates (admission/statements.py), not checked yet
-    revocation_sources    see mesh/revocation_sources.py
+    revocation_sources    see mesh/keys/revocation_sources.py
     additions             the members that a later release has added to the object `Wesher`, by their names
     remark                a warning to log if the file held more data than this object, or else None. Such a file must
                           not be overwritten without a backup

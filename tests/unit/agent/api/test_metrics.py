@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.unit.agent.mesh.members import POLICY, key, member
 from tests.unit.cli.status_answers import peer, refusal, status
 from wesher.agent.api.metrics import MetricsPage, format_metrics
-from wesher.agent.mesh.peer_selection import select_peers
+from wesher.agent.mesh.peers.peer_selection import select_peers
 from wesher.common.admission.statements import is_valid_peer_name
 
 NOW = 1_800_000_000.25

@@ -16,8 +16,8 @@ from tests.unit.real_helper import OWNED, OWNER
 from wesher.agent.api import status as report
 from wesher.agent.helper.client import PinnedPolicy
 from wesher.agent.helper.session import HelperSession
-from wesher.agent.mesh.ownership import Ownership
-from wesher.agent.mesh.peer_selection import Refusal
+from wesher.agent.mesh.keys.ownership import Ownership
+from wesher.agent.mesh.peers.peer_selection import Refusal
 from wesher.agent.mesh.traversal.attempts import RelayReason
 from wesher.agent.swim.member import Member
 from wesher.common.host.peer_status import PeerStatus

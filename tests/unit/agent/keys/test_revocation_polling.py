@@ -1,4 +1,4 @@
-"""Saving revocation sources, and visiting them. tests/unit/agent/mesh/test_revocation_sources.py shows what makes
+"""Saving revocation sources, and visiting them. tests/unit/agent/mesh/keys/test_revocation_sources.py shows what makes
 one."""
 
 from __future__ import annotations

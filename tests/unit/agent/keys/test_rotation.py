@@ -17,7 +17,7 @@ from tests.unit.agent.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.events import EventHistory, LogRateLimit
 from wesher.agent.keys import rotation as module
 from wesher.agent.keys.rotation import KeyRotation
-from wesher.agent.mesh.key_holders import KeyHolders
+from wesher.agent.mesh.keys.key_holders import KeyHolders
 from wesher.agent.swim.event import KeyRecordReceived
 from wesher.common.state.cluster_keys import UNUSED_KEY_LIFETIME_S, ClusterKeys, fingerprint
 from wesher.common.wire.codec import encode

@@ -224,7 +224,7 @@ async def test_the_certificate_of_a_node_that_is_already_a_member_is_not_reporte
 
 @in_event_loop
 async def test_a_flood_of_signed_statements_does_not_push_this_nodes_certificate_out_of_the_state(monkeypatch) -> None:
-    monkeypatch.setattr("wesher.agent.mesh.ownership.MAX_NODES", 3)
+    monkeypatch.setattr("wesher.agent.mesh.keys.ownership.MAX_NODES", 3)
     node = OwnedNode()
     await post(node, *(OWNER.revoke(bytes([number]) * 32) for number in range(100, 105)), approve_me())
     assert len(node.disk.saved.statements) == 3

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address, IPv4Network, ip_network
 
 from hypothesis import strategies as st
 
-from wesher.agent.mesh.peer_selection import Policy
+from wesher.agent.mesh.peers.peer_selection import Policy
 from wesher.agent.swim.member import Member
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode, read_overlay_addr
 from wesher.common.wire.messages import NodeState

@@ -8,7 +8,7 @@ import pytest
 
 from tests.lab.owned_nodes import OUTSIDE, OWNER, RING, TODAY, GossipNode, Network, make_keys
 from tests.lab.owner import Owner
-from wesher.agent.mesh.ownership import MAX_PUSHED_APPROVALS
+from wesher.agent.mesh.keys.ownership import MAX_PUSHED_APPROVALS
 from wesher.agent.swim.address_book import AddressBook
 from wesher.agent.swim.config import SwimConfig
 from wesher.agent.swim.door import Door

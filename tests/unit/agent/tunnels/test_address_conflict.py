@@ -23,8 +23,8 @@ from tests.unit.agent.owned_node import (
     wait_until,
 )
 from tests.unit.real_helper import OWNED, OWNER
-from wesher.agent.mesh import own_address
-from wesher.agent.mesh.own_address import MoveBackoff
+from wesher.agent.mesh.address import own_address
+from wesher.agent.mesh.address.own_address import MoveBackoff
 from wesher.agent.tunnels.address_conflict import AddressConflictResolver
 from wesher.common.admission.statements import read_advertised_certificate
 

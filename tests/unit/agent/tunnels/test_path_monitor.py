@@ -12,9 +12,9 @@ from tests.unit.agent.mesh.members import POLICY, hide, member, metadata
 from tests.unit.agent.swim.single_node import make_node_with, sealed
 from tests.unit.agent.swim.virtual_network import START, endpoint
 from wesher.agent.dialler import Dialler
-from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
 from wesher.agent.mesh.paths.selection import HIGHER_KEY_PATH_DELAY_S
-from wesher.agent.mesh.peer_selection import select_peers
+from wesher.agent.mesh.peers.peer_selection import select_peers
 from wesher.agent.swim.member import Member
 from wesher.agent.tunnels import path_monitor
 from wesher.agent.tunnels.path_monitor import SUSPECT_RELAY_S, PathMonitor

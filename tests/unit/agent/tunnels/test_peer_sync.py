@@ -25,9 +25,9 @@ from tests.unit.agent.relay_packets import make_initiation, new_index
 from tests.unit.real_helper import DirectClient, Helper
 from tests.unit.steps import counting_steps
 from tests.unit.virtual_time import TURN_S, in_virtual_time
-from wesher.agent.mesh.known_nodes import KnownNodes
-from wesher.agent.mesh.peer_selection import Refusal, make_refusal, select_peers
-from wesher.agent.mesh.retention import RetainedPeers
+from wesher.agent.mesh.discovery.known_nodes import KnownNodes
+from wesher.agent.mesh.peers.peer_selection import Refusal, make_refusal, select_peers
+from wesher.agent.mesh.peers.retention import RetainedPeers
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.swim.member import Identity, Member
 from wesher.agent.transport import GossipTransport

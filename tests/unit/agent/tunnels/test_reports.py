@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.unit.agent.known_members import make_node_with_members
-from wesher.agent.mesh.peer_selection import Refusal
+from wesher.agent.mesh.peers.peer_selection import Refusal
 from wesher.agent.tunnels import reports
 from wesher.agent.tunnels.reports import MAX_RUNNING_REPORTS, TunnelReporter
 from wesher.common.host.peer_status import PeerStatus

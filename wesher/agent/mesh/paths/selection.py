@@ -156,7 +156,7 @@ class Paths:
         return reopenable[:MAX_HURRIED_TUNNELS]
 
     def forget_timestamp(self, public_key: bytes) -> None:
-        """Like `reset`, but even at the cost of an endpoint that WireGuard has learned (mesh/unanswered.py)."""
+        """Like `reset`, but even at the cost of an endpoint that WireGuard has learned (mesh/paths/unanswered.py)."""
         tunnel = self._tunnels.get(public_key)
         if tunnel is not None:
             tunnel.endpoint = None
