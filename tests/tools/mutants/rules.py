@@ -255,6 +255,7 @@ SETS: Final = {
         },
         enums=(Op, Topic, Event, PeerVerdict, HostsVerdict, Admission, Cause),
         tests=(
+            "tests/unit/privhelper/test_refusals.py",
             "tests/unit/warden/test_accepted_subnets.py",
             "tests/unit/warden/test_access.py",
             "tests/unit/warden/test_addressing.py",
