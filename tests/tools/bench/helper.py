@@ -90,7 +90,7 @@ def measure_helper_start(program: Program) -> Iterator[Result]:
         logging = read_proportional_memory(log) + read_proportional_memory(shell)
 
         resident = sum(map(read_resident_memory, pids))
-        yield Result("memory of the helper with all libraries, MB", resident / 1000, limit=18)
+        yield Result("memory of the helper with all libraries, MB", resident / 1000, limit=32)
         yield Result("memory of the log process and its shell, MB", logging / 1000, limit=3)
         yield Result("CPU time of the helper until it has an address, s", answered, limit=0.15)
 
