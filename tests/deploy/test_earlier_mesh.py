@@ -193,7 +193,7 @@ def test_a_failed_upgrade_goes_back_to_the_earlier_release_with_every_path(team:
 def list_helpers_processes(server: Machine) -> dict[str, str]:
     """Return the pids in the helper's service, by the Python module that each runs."""
     listing = server.run_ok("ps", "-ww", "-u", "wesher-priv", "-o", "pid=,args=")
-    return {module: pid for pid, module in re.findall(r"(?m)^ *(\d+) .* -m (\S+)", listing)}
+    return {module: pid for pid, module in re.findall(r"(?m)^ *(\d+) .* -m (privhelper|wesher.warden)", listing)}
 
 
 def test_a_rollback_an_upgrade_and_a_kill_of_either_process_lose_no_packet(team: Team) -> None:

@@ -88,7 +88,7 @@ def test_no_stranger_gets_in_whatever_happens_to_the_service(scene: Scene, keeps
     own_address, members_address = managed_names(scene.member)["node1"], scene.members_address
 
     reload = "nft -f /etc/nftables.conf"
-    # systemd holds the socket even while no helper runs. Otherwise that takes the keeper, which exits with the helper.
+    # systemd holds the socket even while no helper runs. Otherwise the helper does, until it exits.
     reload_meanwhile = f"sleep 0.3; {reload}" if keeps_sockets else ""
     events = {
         "a reload": reload,
