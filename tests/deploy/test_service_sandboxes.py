@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -85,7 +86,7 @@ def check_work(machine: Machine, laptop: Node, port: int) -> None:
     a new connection to the `port` in that subnet, and the visit."""
     machine.run_ok("sh", "-ec", "nft delete table ip wesher; echo 0 >/proc/sys/net/ipv4/ip_forward")
     for target in (PRINTER, WEBSITE):
-        until(lambda target=target: laptop.ping(target), 30, f"the guest reaches {target}")
+        until(partial(laptop.ping, target), 30, f"the guest reaches {target}")
 
     assert "refused" in laptop.run("timeout", "10", "bash", "-c", f"</dev/tcp/{PRINTER}/{port}", check=False).stderr
     answer = json.loads(machine.run_ok("wesher", "connections", "--json"))
