@@ -32,6 +32,7 @@ left = fd_store.restore_sockets(os.environ, notify)
 inodes = [os.fstat(opened.fileno()).st_ino for opened in left]
 sockets = bind(ip_address(sys.argv[1]), int(sys.argv[2]), left)
 fd_store.store_sockets(sockets, notify)
+assert fd_store.wait_for_barrier(notify)  # systemd reads a service's messages before it starts that again
 print(len(left), [os.fstat(opened.fileno()).st_ino for opened in sockets] == inodes)
 """
 
@@ -92,8 +93,9 @@ class FakeServiceManager:
             capture_output=True,
             text=True,
             timeout=30,
-            check=True,
+            check=False,
         )
+        assert done.returncode == 0, done.stderr
         for timer in self._closing:
             timer.join()
         return done.stdout.strip()
