@@ -273,10 +273,21 @@ def test_wesher_can_replace_a_go_node_and_the_go_node_can_return(cluster: MixedC
 def test_wesher_can_replace_a_go_node_that_left_with_the_other_form_of_its_address(cluster: MixedCluster) -> None:
     """For Go, an address of 4 bytes and one of 16 bytes are different. It accepts the change only after a leave."""
     node = cluster.lab.nodes[7]
-    cluster.leave(node)
+
+    def leave() -> None:
+        """Gossip can miss a Go node, which then only learns of the leave from its probes or a push/pull."""
+        marks = cluster.mark_all()
+        cluster.leave(node)
+        until(
+            lambda: all(peer.seen("leave", since=marks[peer.name], name=node.name) for peer in cluster.go),
+            90,
+            f"every Go node knows that {node.name} has left",
+        )
+
+    leave()
     cluster.start_python(node, cluster.other(node), wide=True, forget=True)
     cluster.await_whole(WHOLE_WITHIN, f"{node.name} is ours, in 16 bytes")
 
-    cluster.leave(node)
+    leave()
     cluster.start_go(node, cluster.other(node), again=True)
     cluster.await_whole(WHOLE_WITHIN, f"{node.name} is Go's again, in 4")
