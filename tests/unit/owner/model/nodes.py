@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import io
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import chdir, redirect_stdout
@@ -270,7 +271,8 @@ class Node(FakeHost):
 
         changed = {name for name in BY_VARIABLE if old_settings.get(name, "") != self.settings.get(name, "")}
         changed.discard("WESHER_ALIASES")  # which never take one
-        if changed <= {"WESHER_ALLOW", "WESHER_GUESTS"}:
+        keeps_guest_nets = _list_guest_nets(old_settings) == _list_guest_nets(self.settings)
+        if changed <= {"WESHER_ALLOW", "WESHER_GUESTS"} and keeps_guest_nets:
             assert not has_restarted or not all(old_settings.get(name) and self.settings.get(name) for name in changed)
 
     # --- The agent
@@ -354,6 +356,13 @@ class Node(FakeHost):
 @cache
 def _derive_public_key(private_key: str) -> str:
     return encode_key(bytes(PrivateKey(parse_public_key(private_key)).public_key))
+
+
+def _list_guest_nets(settings: Mapping[str, str]) -> set[str]:
+    """Return the accepted subnets in which a node admits a guest. It restarts for the first one and for the last."""
+    nets = re.findall(r"[\d.]+/\d+", settings.get("WESHER_ACCEPT_ROUTES", ""))
+    guests = re.findall(r"=([\d.]+)", settings.get("WESHER_GUESTS", ""))
+    return {net for net in nets if any(ip_address(guest) in ip_network(net) for guest in guests)}
 
 
 def is_change(data: bytes) -> bool:
