@@ -294,7 +294,6 @@ class IrregularFleet(Fleet):
             known_guests=self._known_guests,
             retired=node.retired,
             can_expire_guests=True,
-            knows_second_hubs=True,
             separates_subnets=True,
             exit_filter=node.exit_filter,
             running=running if node.is_joined and request.with_agent else None,

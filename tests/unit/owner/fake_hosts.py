@@ -104,12 +104,9 @@ class FakeHost:
     guest_key: bytes = field(default_factory=make_key)  # the private one
     retired: protocol.Retired = field(default_factory=protocol.Retired)
     known_guests: tuple[protocol.KnownGuest, ...] = ()
-    knows_protocols: bool = True
-    knows_second_hubs: bool = True
-    knows_names: bool = True
     separates_subnets: bool = True
     addresses: tuple[Address, ...] = ()  # outside the mesh
-    exit_filter: ExitFilter | None = field(default_factory=ExitFilter)  # None in a version without one
+    exit_filter: ExitFilter = field(default_factory=ExitFilter)
     public_addresses: tuple[Address, ...] = ()
     clock_lag_s: int = 0
     probes: set[bytes] = field(default_factory=set)
@@ -491,9 +488,6 @@ class FakeHost:
             guest_interface=self.guest_interface,
             retired=self.retired,
             known_guests=self.known_guests,
-            knows_protocols=self.knows_protocols,
-            knows_second_hubs=self.knows_second_hubs,
-            knows_names=self.knows_names,
             separates_subnets=self.separates_subnets,
             addresses=self.addresses,
             exit_filter=self.exit_filter,

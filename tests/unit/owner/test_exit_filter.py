@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import tomllib
+from dataclasses import replace
 from ipaddress import IPv4Address
 from typing import Final
 
@@ -13,7 +14,7 @@ from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import make_key
 from wesher.common.admission.encoding import encode_key
 from wesher.common.policy.exit_filter import ExitFilter
-from wesher.common.rpc.protocol import Refusal, encode
+from wesher.common.rpc.protocol import Facts, Refusal, encode
 from wesher.owner.process import Outcome
 from wesher.owner.remote import paths
 
@@ -77,13 +78,15 @@ def test_the_filter_is_in_place_before_a_guest_is_admitted(desk: Desk) -> None:
     assert not desk.network.list_hosts_that_ran("ServeGuests")
 
 
-def test_after_an_upgrade_it_starts_with_an_apply_whose_plan_names_what_it_closes(desk: Desk) -> None:
+def test_apply_fails_for_an_exit_that_reports_no_filter(desk: Desk) -> None:
     hub = desk.network.hosts["hub1"]
-    hub.exit_filter = None
-    assert "too old to filter" in desk.succeed("apply").screen
-    assert not desk.network.list_hosts_that_ran("FilterExit")
-    assert "upgrade hub1" in desk.succeed("access db1:5432 --from bob-mac").out
+    hub.lie = lambda answer: replace(answer, exit_filter=None) if isinstance(answer, Facts) else answer
+    done = desk.run("apply")
+    assert (done.status, "the exit of hub1 still differs" in done.screen) == (1, True)
 
+
+def test_the_plan_for_an_empty_filter_names_what_it_closes(desk: Desk) -> None:
+    hub = desk.network.hosts["hub1"]
     hub.exit_filter = ExitFilter()
     assert "the exit of hub1 lets bob-mac through" in desk.succeed("access db1:5432 --from bob-mac").out
     done = desk.run("plan --json")

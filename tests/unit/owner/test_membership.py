@@ -135,30 +135,25 @@ def test_add_succeeds_only_with_a_tunnel(desk: Desk) -> None:
     assert (done.status, "is in the mesh" in done.screen) == (1, False)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_member_of_another_mesh_keeps_its_settings(desk: Desk, is_old: bool) -> None:
+def test_a_member_of_another_mesh_keeps_its_settings(desk: Desk) -> None:
     desk.own("db1")
     stranger = desk.add_host("web1")
-    stranger.faults["Join"] = lambda: TOO_OLD if is_old else refuse(Refusal(text="it is in another mesh"))
-    stranger.faults["wesher join"] = lambda: Outcome(1, b"", "it is in another mesh")
+    stranger.faults["Join"] = lambda: refuse(Refusal(text="it is in another mesh"))
     done = desk.run("add web1")
     assert (done.status, stranger.owners, "another mesh" in done.screen) == (1, (), True)
 
 
-def test_hosts_that_lack_the_requests_for_joining_use_the_commands(desk: Desk) -> None:
-    (db1,) = desk.own("db1")
-    web1 = desk.add_new_host("web1")
-    db1.faults["Invite"] = web1.faults["Join"] = lambda: TOO_OLD
-    desk.succeed("add web1 --at db1.example.com")
-    assert ("wesher invite --at=db1.example.com" in db1.log, web1.is_joined) == (True, True)
+def test_a_host_that_does_not_know_the_request_for_joining_is_told_to_upgrade(desk: Desk) -> None:
+    desk.own("db1")
+    web1 = desk.add_new_host("web1", faults={"Join": lambda: TOO_OLD})
+    done = desk.run("add web1")
+    assert (done.status, web1.is_joined, "wesher-owner upgrade FILE" in done.screen) == (1, False, True)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_node_whose_token_was_revoked_only_needs_its_approval(desk: Desk, is_old: bool) -> None:
+def test_a_node_whose_token_was_revoked_only_needs_its_approval(desk: Desk) -> None:
     (db1,) = desk.own("db1")
     web1 = desk.add_host("web1", settings=dict(db1.settings))
-    refusal = Refusal(text="no", fault=Fault.TOKEN_REVOKED_HERE.name)
-    web1.faults = {"Join": lambda: TOO_OLD if is_old else refuse(refusal), "wesher join": lambda: Outcome(1, b"", "no")}
+    web1.faults["Join"] = lambda: refuse(Refusal(text="no", fault=Fault.TOKEN_REVOKED_HERE.name))
     desk.succeed("add web1")
     assert web1.find_certificate(db1.owners)
 

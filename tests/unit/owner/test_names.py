@@ -138,27 +138,6 @@ def test_why_says_how_to_give_a_guest_names(desk: Desk, web1: FakeHost) -> None:
     desk.succeed("why bob-laptop wiki:443")
 
 
-def test_an_old_node_is_named_before_anything_changes_and_can_be_left_out(desk: Desk, web1: FakeHost) -> None:
-    web1.knows_names = False
-    refused = desk.run("apply")
-    assert refused.status == 1
-    assert "too old for aliases and split-dns; first run: wesher-owner upgrade web1" in refused.screen
-    assert not any("WESHER_ALIASES" in host.settings for host in desk.network.hosts.values())
-
-    desk.append('["web*"]\naliases = ""\nsplit-dns = ""')
-    desk.succeed("apply")
-    assert not any(b"WESHER_ALIASES" in data for data in web1.received)
-
-
-def test_names_that_a_node_is_too_old_for_do_not_keep_its_port_open(desk: Desk, web1: FakeHost) -> None:
-    web1.knows_names = False
-    assert "443" in web1.settings["WESHER_ALLOW"]
-    change(desk, 'allow = ["bob-*:443"]', "allow = []")
-    assert desk.run("apply").status == 1
-    assert "443" not in web1.settings["WESHER_ALLOW"]
-    assert not any(b"WESHER_ALIASES" in data for data in web1.received)
-
-
 def test_no_node_can_be_added_under_an_alias(desk: Desk, web1: FakeHost) -> None:
     desk.succeed("apply")
     host = desk.add_new_host("wiki")

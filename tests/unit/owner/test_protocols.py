@@ -36,21 +36,3 @@ def test_plan_and_access_tell_the_protocols_apart(desk: Desk, db1: FakeHost) -> 
 def test_why_takes_tcp_and_says_that_it_cannot_test_udp(desk: Desk, db1: FakeHost) -> None:
     assert "only test TCP" in desk.run("why web1 db1:53/udp").screen
     assert desk.run("why ci1 db1:53/tcp").screen == desk.run("why ci1 db1:53").screen
-
-
-def test_an_old_node_is_named_first_and_only_loses_access(desk: Desk, db1: FakeHost) -> None:
-    db1.knows_protocols = False
-    change_rules(desk, '"web1:22/tcp+53+5432/tcp"')
-
-    outcome = desk.run("apply")
-    assert outcome.status != 0
-    assert "wesher-owner upgrade db1" in outcome.screen
-    assert "on db1 may STILL be open" in outcome.screen
-    assert db1.settings["WESHER_ALLOW"] == "db1:22,web1:22+53"
-
-
-def test_an_old_node_takes_a_star_for_all_ports(desk: Desk, db1: FakeHost) -> None:
-    db1.knows_protocols = False
-    change_rules(desk, '"web1:*"')
-    desk.succeed("apply")
-    assert db1.settings["WESHER_ALLOW"] == "db1:22,web1"

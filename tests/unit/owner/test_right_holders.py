@@ -122,14 +122,6 @@ def test_a_node_that_has_saved_the_guests_gateway_but_runs_with_another_differs(
     assert re.search("warning: .*db1", desk.succeed("access db1").screen)
 
 
-def test_an_older_node_that_does_not_report_its_accepted_routes_goes_by_the_saved_ones(
-    desk: Desk, laptop: FakeHost
-) -> None:
-    desk.network.hosts["db1"].lie_about_itself(accept_routes=None)
-    assert "warning" not in desk.succeed("plan").screen
-    assert read_drift(desk, "db1") == []
-
-
 @pytest.mark.parametrize("name", ["laptop", "db1"])
 def test_a_guest_that_was_set_by_hand_loses_the_rights_of_its_name(desk: Desk, name: str) -> None:
     """The file has never had a guest."""

@@ -149,33 +149,6 @@ def test_a_wrong_request_changes_nothing(office: Office, words: str) -> None:
     office.assert_unchanged(text)
 
 
-@pytest.mark.parametrize("option", ["", "--no-apply"])
-def test_a_node_that_is_too_old_is_named_before_anything_changes(office: Office, option: str) -> None:
-    office.desk.succeed("revoke bob-phone")
-    office.web1.knows_second_hubs = False
-    text = office.desk.file.read_text()
-    done = office.add_hub("bob-mac", option)
-    assert (done.status, "upgrade web1" in done.screen) == (1, True), done.screen
-    office.assert_unchanged(text)
-
-
-def test_an_old_node_that_does_not_admit_the_guest_is_no_obstacle_even_as_its_hub(office: Office) -> None:
-    office.hub1.knows_second_hubs = office.hub2.knows_second_hubs = False
-    assert office.add_hub("bob-mac").status == 0
-
-
-def test_a_node_that_is_too_old_for_the_file_still_closes(office: Office) -> None:
-    text = office.desk.file.read_text()
-    office.commit(re.sub("second-.*\n", "", text))
-    office.desk.succeed("apply")
-    office.web1.knows_second_hubs = False
-
-    office.commit(text.replace('"bob-*"', '"bob-phone"'))
-    assert office.desk.run("apply --yes").status == 1
-    assert office.web1.settings["WESHER_GUESTS"] == f"bob-phone={office.read('bob-phone')['address']}"
-    assert office.list_hubs("bob-phone") == ["hub1"]
-
-
 def test_deleting_the_second_hub_closes_only_that_tunnel(office: Office) -> None:
     address = office.read("bob-phone")["second-address"]
     office.commit(re.sub("second-.*\n", "", office.desk.file.read_text()))

@@ -123,14 +123,6 @@ class Ports(tuple[PortRange, ...]):
         """Return the ranges in portions that each fit into a rule."""
         return [Ports(self[start : start + MAX_PORT_RANGES]) for start in range(0, len(self), MAX_PORT_RANGES)]
 
-    @property
-    def names_protocol(self) -> bool:
-        return any(port_range.protocol for port_range in self)
-
-    def without_protocols(self) -> Ports:
-        """Return the same numbers, for both TCP and UDP."""
-        return Ports(dict.fromkeys(PortRange(first, last) for first, last, _ in self))
-
     def __or__(self, other: Ports) -> Ports:
         return Ports.union((self, other))
 

@@ -93,10 +93,6 @@ class Policy:
     def guests_by_address(self) -> Mapping[Address, str]:
         return {guest.address: guest.name for guest in self.guests}
 
-    @property
-    def has_guest_with_two_hubs(self) -> bool:
-        return len(self.guest_names) < len(self.guests)
-
     @cached_property
     def guest_nets(self) -> Sequence[Network]:
         """The advertised and accepted subnets that contain a guest."""
@@ -287,18 +283,6 @@ class Policy:
     def named_ports(self) -> Ports:
         """Those of the `exposed_ports` that a rule lists, and doesn't merely open along with all others."""
         return Policy.granting(grant for grant in self.grants if not grant.target.has_all_ports).exposed_ports
-
-    @property
-    def names_protocols(self) -> bool:
-        """Whether any rule limits a port to TCP or UDP."""
-        return any(grant.target.ports.names_protocol for grant in self.grants)
-
-    def without_protocols(self) -> Policy:
-        """Return the policy that opens each of this one's ports for both TCP and UDP."""
-        grants = [
-            Grant(names, target._replace(ports=target.ports.without_protocols())) for names, target in self.grants
-        ]
-        return replace(self, rules=Policy.granting(grants).rules)
 
     def restrict_to(self, subnet: Network) -> Policy:
         """Return what this node, as a gateway, lets into `subnet`. Each grant has a destination within that."""

@@ -242,7 +242,7 @@ class Running:
     unsigned: Text
     allow: RulesText
     guests: GuestsText = ""  # the setting, as it is in force
-    accept_routes: Text | None = None  # likewise, or None if this version doesn't tell
+    accept_routes: Text = ""  # likewise
     public_key: Key | None  # None without an owner, like the next
     gossip_key: Key | None
     address: Address
@@ -275,12 +275,9 @@ class Facts:
     guest_link_age_s: int | None = None  # WireGuard remembers no earlier handshake of a guest; None while it is down
     missing_guest_programs: Text = ""  # what has to be installed before it can serve guests, with the command
     can_expire_guests: bool = False  # its kernel and nftables can enforce `Guest.expires_at`
-    knows_protocols: bool = False  # its access rules can limit a port to TCP or UDP
-    knows_second_hubs: bool = False  # its setting `guests` can give a name two addresses
-    knows_names: bool = False  # it has the settings aliases and split-dns
     separates_subnets: bool = False  # a rule without a destination opens none of its subnets, unlike in 1.0
     addresses: tuple[Address, ...] = ()  # the host's own, outside this mesh
-    exit_filter: ExitFilter | None = None  # None if this version cannot filter its exit
+    exit_filter: ExitFilter | None = None  # None in a container, which serves no guests
     public_addresses: tuple[Address, ...] = ()  # on the host's own interfaces
     clock_skew_s: int = 0  # from `GetFacts.sent_at`, in either direction
     ingress: Ingress | None = None
@@ -297,9 +294,7 @@ class Facts:
         node = self.running
         if node is None:
             return self.saved_settings
-        in_force = {"allow": node.allow, "guests": node.guests}
-        if node.accept_routes is not None:
-            in_force["accept-routes"] = node.accept_routes
+        in_force = {"allow": node.allow, "guests": node.guests, "accept-routes": node.accept_routes}
         return self.saved_settings.with_values(in_force)
 
 

@@ -43,10 +43,6 @@ def plan_closure(node: Facts, wanted: Settings, guard: LockoutGuard) -> Closure:
     # The node then `stays_open`, because it still allows more than is wanted.
     enforceable = guard.keep_guests(node, wanted)
 
-    # A node that knows no protocols in rules keeps such a port for both, if it has it open now.
-    if Policy.of(wanted).names_protocols and not node.knows_protocols:
-        enforceable = enforceable.with_values({"allow": Policy.of(enforceable).without_protocols().format_rules()})
-
     closing_values = narrow(present, enforceable)
     narrowed = present | closing_values  # the node's settings afterwards
     return Closure(

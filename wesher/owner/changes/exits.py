@@ -129,15 +129,10 @@ def list_exit_nodes(file: MeshFile) -> list[str]:
 
 
 def list_exit_warnings(file: MeshFile, fleet: Fleet) -> Iterator[Finding]:
-    """Yield a warning for each of the file's exit nodes that can't be given a filter."""
+    """Yield a warning for each of the file's exit nodes that hasn't answered, and so can't be given a filter."""
     for hub in list_exit_nodes(file):
         if not fleet.is_in_mesh(hub):
             yield warning(f"the exit of {hub} was not checked, and may let through what the rules close")
-        elif fleet.facts[hub].exit_filter is None:
-            yield warning(
-                f"the exit of {hub} lets guests reach every port at the other nodes' public addresses, because its "
-                "wesher is too old to filter them; upgrade it, and then run: wesher-owner apply"
-            )
 
 
 def compare_exits(
@@ -149,7 +144,7 @@ def compare_exits(
     `released` are former addresses of nodes, which the filter may forget because the user has named them in --open.
     If `only` names any nodes, the filter just gains the entries for those nodes, and so opens nothing.
     """
-    hubs = [hub for hub in list_exit_nodes(file) if fleet.is_in_mesh(hub) and fleet.facts[hub].exit_filter is not None]
+    hubs = [hub for hub in list_exit_nodes(file) if fleet.is_in_mesh(hub)]
     if not hubs:
         return
     node_infos = _collect_node_info(file, fleet, set(chosen))

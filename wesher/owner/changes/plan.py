@@ -25,7 +25,7 @@ from wesher.owner.changes.closing import leave_out_guests
 from wesher.owner.changes.exits import ExitChange, compare_exits, list_exit_warnings
 from wesher.owner.changes.hubs import GuestChange, HubChange
 from wesher.owner.changes.lockout import Lockout, LockoutGuard
-from wesher.owner.changes.nodes import NodeChange, encode_settings
+from wesher.owner.changes.nodes import NodeChange
 from wesher.owner.fleet.census import find_approved_keys
 from wesher.owner.fleet.drift import predict_settings, select_changes
 from wesher.owner.fleet.fleet import Fleet
@@ -204,7 +204,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     requests = {}
     nodes = {}
     for name, node in facts.items():
-        values = encode_settings(node, file.select(name))
+        values = tuple(file.select(name).items())
         requests[name] = GetPlan(values=values, non_relays=non_relays, cut_off=tuple(scope.cut_off))
         if changes := list_changes(node.saved_settings, select_changes(file, node)):
             nodes[name] = NodeChange.of(node.saved_settings, changes).on(node, file.inventory)

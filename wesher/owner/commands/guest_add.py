@@ -44,9 +44,10 @@ from wesher.owner import terminal
 from wesher.owner.changes.addresses import list_free_addresses, list_free_nets
 from wesher.owner.changes.comparison import compare_nodes
 from wesher.owner.changes.conflicts import list_key_conflicts
-from wesher.owner.changes.nodes import NodeChange, describe_too_old, find_missing_feature
+from wesher.owner.changes.nodes import NodeChange
 from wesher.owner.fleet.drift import predict_settings
 from wesher.owner.fleet.fleet import Fleet, OwnRecords
+from wesher.owner.fleet.gateways import describe_implied_gains
 from wesher.owner.fleet.guests import can_have_guests, find_expiry_problem
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.key_copies import KeyCopies
@@ -376,8 +377,9 @@ class _Addition:
 
         for name, node in fleet.facts.items():
             policy = self.file.select_policy(name)
-            if self.new.name in policy.guest_names and (feature := find_missing_feature(node, policy, inventory)):
-                raise CommandError(f"{name}: {describe_too_old(name, feature)}")
+            if self.new.name in policy.guest_names and (gains := describe_implied_gains(node, policy, inventory)):
+                fix = f"first run: wesher-owner upgrade {name} FILE"
+                raise CommandError(f"{name}: its wesher is too old for {gains}; {fix}")
         for hub in self._hubs:
             if expiry_problem := find_expiry_problem(inventory, fleet.facts[hub]):
                 raise CommandError(expiry_problem)

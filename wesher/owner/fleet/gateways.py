@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from privhelper.bounds import Address, Network
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory
-from wesher.common.policy.grants import Grant
+from wesher.common.policy.grants import FromGuest, Grant
 from wesher.common.policy.implied import describe_grants, implies_subnets, list_implied
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts, Member
@@ -62,6 +62,32 @@ def describe_implied(name: str, implied: Sequence[Grant], *, has_login: bool) ->
     """Return the warning about an old gateway. `name` must be safe to show."""
     fix = f"run: wesher-owner upgrade {name} FILE" if has_login else "install this release there"
     return f"{name} runs wesher 1.0, where rules without a destination also open {describe_grants(implied)}; {fix}"
+
+
+def describe_implied_gains(node: Facts, policy: Policy, inventory: Inventory) -> str:
+    """Return the words for what this policy would newly open on the node only because it runs wesher 1.0, or "".
+
+    Such a node may keep what its rules imply today, so that other changes don't have to wait for its upgrade.
+    """
+    if not policy.subnets:  # they may have been set by hand
+        policy = replace(policy, subnets=Policy.of(node.saved_settings).subnets)
+    before = read_policy(node, inventory, node.saved_settings)
+    after = add_implied(node, policy, inventory)
+    if after is policy:
+        return ""
+
+    unwanted = []
+    for subnet in policy.subnets:
+        earlier = before if subnet in before.subnets else Policy.granting([])
+        for gain in after.restrict_to(subnet).list_gains(since=earlier):
+            if names := tuple(name for name in gain.names if not policy.allows(policy.interpret(name), gain.target)):
+                unwanted.append(Grant(names, gain.target))
+    for target, guests in after.list_guest_gains(since=before).items():
+        if names := tuple(guest.name for guest in guests if not policy.allows(FromGuest(guest.name), target)):
+            unwanted.append(Grant(names, target))
+    if not unwanted:
+        return ""
+    return f"rules that only open the gateway itself, and would also open {describe_grants(unwanted)}"
 
 
 class Resident(NamedTuple):

@@ -155,11 +155,7 @@ class Host:
             return done
 
         words, data = self._elevate(_make_wesher_command(self.login, "rpc", "--lasting"), request)
-        done = self.run_as_user(words, data, timeout_s, is_lasting=True)
-        if _is_usage_error(done) and "--lasting" in done.errors:  # an older wesher, which hasn't read the request
-            self.keeps_rpc = False
-            return self.run(["wesher", "rpc"], request, timeout_s)
-        return done
+        return self.run_as_user(words, data, timeout_s, is_lasting=True)
 
     def run_ok(self, words: Sequence[str], data: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S) -> Outcome:
         """Run a command as root, and return its outcome. Raises HostError unless it exits with status 0."""

@@ -23,9 +23,10 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.exits import list_exit_nodes
 from wesher.owner.changes.hubs import list_drift
-from wesher.owner.changes.nodes import NodeChange, find_missing_feature, list_unknown_settings
+from wesher.owner.changes.nodes import NodeChange
 from wesher.owner.changes.plan import Scope
 from wesher.owner.fleet import census
+from wesher.owner.fleet.gateways import describe_implied_gains
 from wesher.owner.local.project import Project, list_logins, write_logins
 from wesher.owner.remote.bypass import suggest_login_through_mesh
 from wesher.owner.remote.session import Session, read_running, require_running, retry
@@ -126,10 +127,8 @@ class Enrolment:
         require_current_owners(mesh_nodes, inventory)
         for name in new_hosts:
             host_facts = self.hosts[name]
-            if host_facts and (feature := find_missing_feature(host_facts, self.file.select_policy(name), inventory)):
-                raise CommandError(f"{name} has a wesher that is too old for {feature}; install this release there")
-            if host_facts and (unknown := list_unknown_settings(host_facts, self.file.select(name))):
-                raise CommandError(f"{name} has a wesher that is too old for {unknown[0]}; install this release there")
+            if host_facts and (gains := describe_implied_gains(host_facts, self.file.select_policy(name), inventory)):
+                raise CommandError(f"{name} has a wesher that is too old for {gains}; install this release there")
         if not self.founder:  # an existing mesh needs a node that accepts our signatures
             signing.check_is_obeyed(mesh_nodes.values())
 

@@ -13,9 +13,8 @@ from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Done, Enrol, Facts, GetFacts, Join, Refusal, Running
 from wesher.common.wording.faults import Fault
 from wesher.owner import terminal
-from wesher.owner.changes.nodes import encode_settings
 from wesher.owner.remote.session import check_name, read_running, require_running, retry
-from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer, Refused, TooOld
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer, Refused
 from wesher.owner.rollout.signing import require_net
 from wesher.owner.survey.hosts import START_TIMEOUT_S, await_start
 from wesher.warden.addressing import is_derived
@@ -83,8 +82,6 @@ class Joining:
         how_to_start: Sequence[str] = ()  # a host without systemd answers with how to start wesher by hand
         try:
             how_to_start = host.ask(Join(token=encode_token(invitation)), Done, CHANGE_TIMEOUT_S).warnings
-        except TooOld:
-            how_to_start = _run_join_command(host, invitation)
         except Refused as error:
             # A node whose earlier token was revoked reports that as a failure. It is harmless here, because such a node
             # only lacks an approval, and we are about to sign one.
@@ -136,7 +133,7 @@ class Joining:
             identity["WESHER_NODE_NAME"] = name
 
         request = Enrol(
-            values=encode_settings(facts, self.file.select(name)),
+            values=tuple(self.file.select(name).items()),
             identity=tuple(identity.items()),
             may_open=name in self.may_open,
         )
@@ -177,20 +174,3 @@ class Joining:
         if is_new and policy.is_filtering and policy.rules != Policy.parse(node.allow).rules:
             raise HostError("it does not run with its access rules yet; restart wesher there, and repeat this command")
         return facts
-
-
-def _run_join_command(host: Host, invitation: Invitation) -> list[str]:
-    """Run `wesher join` on a host whose wesher is too old for the request Join, and return the lines of its output.
-
-    Raises HostError if the command fails, with one exception. A node whose earlier token was revoked reports a failure
-    although it is in contact with our mesh, and only lacks the approval that we are about to sign.
-    """
-    command = ["wesher", "join", f"--owner={describe_value(invitation.owners)}"]
-    outcome = host.run(command, encode_token(invitation).encode(), CHANGE_TIMEOUT_S)
-    if outcome.status:
-        node = host.ask(GetFacts(), Facts).running
-        is_in_our_mesh = node is not None and bool(node.members) and set(node.owners) == set(invitation.owners)
-        is_unapproved = node is not None and not node.is_approved
-        if not (is_in_our_mesh and is_unapproved):
-            raise host.explain(outcome, "it could not join")
-    return outcome.output.decode(errors="replace").splitlines()

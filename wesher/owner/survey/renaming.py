@@ -84,7 +84,7 @@ def _describe_losses(other_nodes: Mapping[str, Running], old: str, new: str) -> 
     lists the nodes that only trust the old name as a gateway."""
     nodes_losing_gateway = []
     for name, node in other_nodes.items():
-        policy = Policy.of(Settings().with_values({"allow": node.allow, "accept-routes": node.accept_routes or ""}))
+        policy = Policy.of(Settings().with_values({"allow": node.allow, "accept-routes": node.accept_routes}))
         for target in policy.list_targets(FromNode(old)):
             if not policy.allows(FromNode(new), target):
                 yield f"{new} loses {target} on {name}."

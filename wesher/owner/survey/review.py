@@ -12,8 +12,9 @@ from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.method import Method
 from wesher.common.rpc import protocol
-from wesher.owner.changes.nodes import NodeChange, describe_too_old, find_missing_feature, list_unknown_settings
+from wesher.owner.changes.nodes import NodeChange
 from wesher.owner.changes.plan import IDLE_ASSERTION, Plan, Scope, diff
+from wesher.owner.fleet.gateways import describe_implied_gains
 from wesher.owner.local.project import Project, Selection
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
@@ -82,14 +83,10 @@ def review(session: Session, plan: Plan) -> Plan:
         # owners, since a host may otherwise get its settings before it joins.
         if name in fleet.outsiders and fleet.inventory.owners and name not in session.failures:
             session.add_failure(name, HostError(fleet.outsiders[name]))
-        feature = find_missing_feature(fleet.facts[name], plan.file.select_policy(name), fleet.inventory)
-        if feature and name not in session.failures:
-            session.add_failure(name, HostError(describe_too_old(name, feature)))
-        unknown = list_unknown_settings(fleet.facts[name], plan.file.select(name))
-        if unknown and name not in session.failures:
-            resets = " and ".join(f'{setting} = ""' for setting in unknown)
-            fix = f"first run: wesher-owner upgrade {name} FILE, or put {resets} into a later section for it"
-            session.add_failure(name, HostError(f"its wesher is too old for {' and '.join(unknown)}; {fix}"))
+        gains = describe_implied_gains(fleet.facts[name], plan.file.select_policy(name), fleet.inventory)
+        if gains and name not in session.failures:
+            fix = f"first run: wesher-owner upgrade {name} FILE"
+            session.add_failure(name, HostError(f"its wesher is too old for {gains}; {fix}"))
     for name, lockouts in plan.lockouts.items():
         session.add_failure(name, HostError(*dict.fromkeys(map(str, lockouts))))
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final
 
 from wesher.common.admission.encoding import encode_key
 from wesher.common.admission.token import Invitation, decode_token
@@ -19,11 +18,9 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Invite, Running, Token
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.remote.session import Session
-from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError, TooOld
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
 from wesher.owner.signing.record import OwnerRecord
 from wesher.owner.survey.requirements import require_current_owners
-
-_MAX_TOKEN_OUTPUT_BYTES: Final = 1 << 14  # the token is looked for in this much of the end of a node's output
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,13 +89,7 @@ class Inviter:
 
 def _request_invitation(host: Host, at: str) -> Invitation:
     """Have a node make a token, with `at` as its public address unless that is empty. Raises HostError."""
-    try:
-        text = host.ask(Invite(at=at), Token, TEST_TIMEOUT_S).text
-    except TooOld:  # its wesher doesn't know this request, so run the command, and find the token in what it prints
-        options = [f"--at={at}"] if at else []
-        output = host.run_ok(["wesher", "invite", *options], timeout_s=TEST_TIMEOUT_S).output
-        text = output[-_MAX_TOKEN_OUTPUT_BYTES:].decode(errors="replace")
-
+    text = host.ask(Invite(at=at), Token, TEST_TIMEOUT_S).text
     try:
         return decode_token(text)
     except ValueError:

@@ -50,8 +50,8 @@ class ExitView:
         return guests_by_hub
 
     def _get_filter(self, hub: str) -> ExitFilter:
-        """Return the filter that is in force on the hub. It is empty if the hub's wesher is too old to have one, or if
-        the hub's guests aren't managed by the mesh file, since the filter doesn't apply then."""
+        """Return the filter that is in force on the hub. It is empty if the hub's guests aren't managed by the mesh
+        file, since the filter doesn't apply then."""
         node = self.facts[hub]
         if node.exit_filter and node.guest_interface and node.guest_interface.is_from_file:
             return node.exit_filter
@@ -115,7 +115,7 @@ class ExitView:
             if unfiltered:
                 yield (
                     f"It filters no public address of {abbreviate_list([Name(node) for node in unfiltered])}, so a "
-                    f"firewall there that trusts {hub} lets these guests in too. {self._suggest_fix(hub, guests)}"
+                    f"firewall there that trusts {hub} lets these guests in too. {_suggest_fix(guests)}"
                 )
 
             exit_filter = self._get_filter(hub)
@@ -126,12 +126,10 @@ class ExitView:
                 places = abbreviate_list([descriptions[address] for address in former_addresses])
                 yield f"It also filters {places}. To release a former address, run: wesher-owner apply --open ADDRESS"
 
-    def _suggest_fix(self, hub: str, guests: Sequence[Guest]) -> str:
-        """Return the sentence that follows a note that the hub filters no public address of some node. It says how to
-        get that address into the filter."""
-        if not all(guest.is_from_file for guest in guests):  # the filter only applies to guests that the file manages
-            return "To change that, adopt the guests as `wesher-owner plan` describes."
-        if self.facts[hub].exit_filter is None:  # its wesher is too old to filter
-            return f"To change that, upgrade {hub}, and run: wesher-owner apply"
-        # The filter works, but knows no public address of that node.
-        return "If `wesher-owner apply` finds none, add public-addresses to that node's section."
+
+def _suggest_fix(guests: Sequence[Guest]) -> str:
+    """Return the sentence that follows a note that the hub of these guests filters no public address of some node. It
+    says how to get that address into the filter."""
+    if not all(guest.is_from_file for guest in guests):  # the filter only applies to guests that the file manages
+        return "To change that, adopt the guests as `wesher-owner plan` describes."
+    return "If `wesher-owner apply` finds none, add public-addresses to that node's section."

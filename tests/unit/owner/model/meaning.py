@@ -119,10 +119,6 @@ def has_cycle(file: Tables) -> bool:
     return bool(groups)
 
 
-def names_protocols(rules: Collection[str]) -> bool:
-    return any("/tcp" in rule or "/udp" in rule for rule in rules)
-
-
 def select_settings(file: Tables, node: str) -> dict[str, Any]:
     """Return the settings that the file mentions for a node, with the groups in its rules spelled out."""
     selected: dict[str, Any] = {}

@@ -30,7 +30,7 @@ from privhelper.bounds import Address
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
 from tests.unit.owner.model.edits import make_guest_key
 from tests.unit.owner.model.expiry import DAY_S, NEVER
-from tests.unit.owner.model.meaning import PUBLIC_ADDRESSES, SERVICES, Device, Right, Served, allows, names_protocols
+from tests.unit.owner.model.meaning import PUBLIC_ADDRESSES, SERVICES, Device, Right, Served, allows
 from wesher.admin.connections import files as record_files
 from wesher.admin.connections import search
 from wesher.admin.control import answers, client, command_answers
@@ -102,7 +102,6 @@ class Node(FakeHost):
     clients: Sequence[clients.Client] = ()
     slandered: Sequence[Device] = ()  # the guests that it lies about
     asked_unit: str = _OWN_UNIT  # of the present request; only its own is installed
-    is_old: bool = False  # its release knows no protocols in rules, and restarts for every change without saying so
     restarts: int = 0
     promised: Method | None = None  # in its last plan
 
@@ -121,7 +120,7 @@ class Node(FakeHost):
 
     @property
     def is_recording(self) -> bool:
-        return bool(self.published["allow"]) and not self.is_container and not self.is_old
+        return bool(self.published["allow"]) and not self.is_container
 
     def list_served(self) -> list[Served]:
         """Return the guests that get through both WireGuard and the firewall."""
@@ -173,7 +172,6 @@ class Node(FakeHost):
     def start(self) -> None:
         self.restarts += 1
         self.settings = read_variables(files.read_text(str(self.directory / _SETTINGS_FILE)))
-        assert not (self.is_old and names_protocols([self.published["allow"]])), "this node would not start"
 
     def _run_unwrapped(self, words: list[str], data: bytes) -> Outcome:
         self.asked_unit = _OWN_UNIT
@@ -199,8 +197,6 @@ class Node(FakeHost):
             self.trouble = Trouble.NO_SSH
         if self.trouble is Trouble.NO_SSH:
             return TIMED_OUT
-        if self.is_old and data.startswith(b"wesher-rpc/1 SearchRecord "):
-            return Outcome(2, b"", "wesher: error: unknown request\n")
         outcome = super().run(words, data)
         if "SSH_CONNECTION" in words[-1]:
             return outcome._replace(output=self._describe_login())
@@ -236,10 +232,7 @@ class Node(FakeHost):
         if isinstance(answer, protocol.Done) and isinstance(request, protocol.Apply):
             self._check_method(request, old_settings, has_restarted=self.restarts > old_restarts)
         if isinstance(answer, protocol.Plan):
-            answer = replace(answer, method=None) if self.is_old else answer
             self.promised = answer.method
-        if isinstance(answer, protocol.Facts) and self.is_old:
-            answer = replace(answer, knows_protocols=False)
         if isinstance(answer, protocol.Facts) and self.trouble is Trouble.INVENTS_REVOCATIONS:
             keys = tuple(parse_public_key(device.key) for device in self.slandered)
             return replace(answer, retired=replace(answer.retired, keys=keys))
@@ -261,9 +254,6 @@ class Node(FakeHost):
 
     def _check_method(self, request: protocol.Apply, old_settings: Mapping[str, str], *, has_restarted: bool) -> None:
         """A node does as it has said, only restarts in its turn, and never for a change among its rules and guests."""
-        if self.is_old:
-            assert request.may_restart
-            return
         if self.trouble in (Trouble.REFUSES_RULES, Trouble.HELPER_DIES):  # closing then falls back on a restart
             return
         assert has_restarted is self.promised.restarts
@@ -434,7 +424,7 @@ class _Host:
 
     def plan_reload(self, _service: str, _words: Sequence[str], environment: dict[str, str]) -> _Reload | None:
         before, after = (Policy.of(Settings(variables)) for variables in (self.node.settings, environment))
-        if self.node.is_old or not can_change_in_place(before, after):
+        if not can_change_in_place(before, after):
             return None
         return _Reload(self.node, environment)
 

@@ -1,10 +1,10 @@
 """wesher-owner keeps its promises in random histories.
 
 Two owners and a CI job edit, merge and revert the mesh file, and run the real commands (team.py). Meanwhile hosts hang,
-sleep, lie, refuse new rules, run an old release or are rebuilt, logins name the wrong unit, the guests move, get a
-second hub or a new key for their first, days pass, loans are extended, machines are invited, and commands are
-interrupted. The nodes run their real code (nodes.py), and an independent model (meaning.py) works out who can reach
-what after every request, so the promises also hold in mid-command.
+sleep, lie, refuse new rules or are rebuilt, logins name the wrong unit, the guests move, get a second hub or a new key
+for their first, days pass, loans are extended, machines are invited, and commands are interrupted. The nodes run their
+real code (nodes.py), and an independent model (meaning.py) works out who can reach what after every request, so the
+promises also hold in mid-command.
 """
 
 from __future__ import annotations
@@ -113,14 +113,12 @@ class Promises(RuleBasedStateMachine):
     def world(self) -> World:
         return self.team.world
 
-    @initialize(setup=st.sampled_from(SETUPS), old_nodes=st.lists(st.sampled_from(HOSTS), max_size=1))
-    def start(self, setup: Setup, old_nodes: Collection[str] = ()) -> None:
+    @initialize(setup=st.sampled_from(SETUPS))
+    def start(self, setup: Setup) -> None:
         self.team.on_change = lambda: None
         self.team.desk.refused = NO_QUESTION
         self.team.start(setup)
         self.team.on_change = self._observe
-        for name in old_nodes:
-            self.world.nodes[name].is_old = True
 
     # --- Git
 
@@ -705,13 +703,6 @@ class Promises(RuleBasedStateMachine):
 
         for right in team.list_rights() - meant:
             enforcer = GATEWAY if right.target == OFFICE else right.target
-            if enforcer in self._list_too_old(file):  # it can only close a port for both protocols
-                rules = meaning.select_settings(file, enforcer)["allow"]
-                names = {device.key: device.name for device in meaning.list_devices(file)}
-                name = names.get(right.source, right.source)
-                other = "udp" if right.protocol == "tcp" else "tcp"
-                if meaning.allows(rules, name, right.port, other, in_office=right.target == OFFICE):
-                    continue
             if not team.list_hubs([right.source]) <= changeable:
                 # Only the hub can tell keys apart, or keep a guest from a subnet or from a node without rules.
                 is_inherited = right._replace(source=heirs.get(addresses[right.source], "")) in meant
@@ -748,8 +739,6 @@ class Promises(RuleBasedStateMachine):
             return False
         if list_logins(file).keys() != world.nodes.keys() or self._may_have_typo(file) or _list_wrong_units(file):
             return False
-        if self._list_too_old(file):
-            return False
         if not all(self._can_provide_key(person, file, hub) for hub in meaning.list_hubs(file)):
             return False
 
@@ -760,13 +749,6 @@ class Promises(RuleBasedStateMachine):
                 return False
 
         return _suits_gateway(file)
-
-    def _list_too_old(self, file: Tables) -> list[str]:
-        """Return the nodes whose release can't read the rules that the file has for them."""
-        old_nodes = [name for name, node in self.world.nodes.items() if node.is_old]
-        return [
-            name for name in old_nodes if meaning.names_protocols(meaning.select_settings(file, name).get("allow", ()))
-        ]
 
     def _can_provide_key(self, person: str, file: Tables, hub: str) -> bool:
         """Return whether the hub has the file's guest-key, or the person can give it that."""
@@ -889,10 +871,9 @@ def test_the_promises_hold_if_one_of_two_hubs_misses_an_extension_and_a_revocati
     assert {device.name for device in team.list_served()} == {OWN_DEVICE}
 
 
-@pytest.mark.parametrize("old_nodes", [(), ("web1",)])
-def test_the_promises_hold_for_protocols_and_nested_groups(history: Promises, old_nodes: tuple[str]) -> None:
+def test_the_promises_hold_for_protocols_and_nested_groups(history: Promises) -> None:
     team = history.team
-    history.start(Setup("guest", has_second_hub=not old_nodes), old_nodes)
+    history.start(Setup("guest", has_second_hub=True))
     key = team.read("anna")["bob-phone"]["public-key"]
 
     def list_bobs_services() -> set[tuple[int, str]]:
@@ -900,8 +881,7 @@ def test_the_promises_hold_for_protocols_and_nested_groups(history: Promises, ol
 
     changes = [ToggleRule("web*", "@bob:443"), ToggleRule("@servers", "@staff:443/udp+5432/tcp")]
     history.merge_pull_request("anna", changes, None, None)
-    assert list_bobs_services() == ({(443, "tcp"), (443, "udp")} if old_nodes else {(443, "udp"), (5432, "tcp")})
-    assert ("upgrade web1" in team.run("anna", "plan").screen) is bool(old_nodes)
+    assert list_bobs_services() == {(443, "udp"), (5432, "tcp")}
     history.invite("anna", "web9", [], None)
 
     history.merge_pull_request("anna", [ToggleKey("@fronts", "members", ["web*", "@servers"])], None, None)
@@ -926,23 +906,21 @@ def test_a_node_refuses_work_that_belongs_to_another_unit(history: Promises, kin
     assert "wesher.service" in decode(done.output, Refusal).text
 
 
-@pytest.mark.parametrize("old_nodes", [(), (GATEWAY,)])
-def test_rules_and_guests_change_without_restarts_except_on_old_nodes(history: Promises, old_nodes: tuple[str]) -> None:
+def test_rules_and_guests_change_without_restarts(history: Promises) -> None:
     team = history.team
-    history.start(SETUPS[0], old_nodes)
     restarts = {name: node.restarts for name, node in team.world.nodes.items()}
 
     history._edit("anna", [ToggleRule("*", "anna-*:443")])
     plan = team.run("anna", "plan").out
-    assert f"Changed at once, without a restart: {', '.join(sorted(set(HOSTS) - set(old_nodes)))}\n" in plan
-    assert (f"Changed in turns, with a restart: {GATEWAY}\n" in plan) is bool(old_nodes)
+    assert f"Changed at once, without a restart: {', '.join(sorted(HOSTS))}\n" in plan
+    assert "Changed in turns" not in plan
 
     for words in ("apply --yes", team.make_guest_command("anna", "anna-pad"), "revoke anna-pad --yes"):
         done = team.run("anna", words)
         assert done.status == 0
-        assert ("testing the tunnels" in done.screen) is bool(old_nodes)
+        assert "testing the tunnels" not in done.screen
     team.succeed("anna", "plan")
-    assert {name for name, node in team.world.nodes.items() if node.restarts > restarts[name]} == set(old_nodes)
+    assert {name: node.restarts for name, node in team.world.nodes.items()} == restarts
 
 
 def test_names_come_and_go_without_changing_any_right(history: Promises) -> None:

@@ -60,9 +60,6 @@ def answer(unit, request):
 rpc.answer = answer
 forking.ROOT = str(directory)
 forking.IDLE_TIMEOUT_S = int(os.environ.get("IDLE_TIMEOUT_S", 60))
-if os.environ.get("IS_OLD"):
-    rpc.rpc.params.pop()
-    rpc.rpc.callback.__kwdefaults__ = {"is_lasting": False}
 main.main()
 """
 
@@ -139,12 +136,6 @@ def test_a_worker_that_fails_spoils_only_its_own_request(node: Node) -> None:
         node.ask("crash")
     assert node.ask("next") == "next"
     assert len(node.pids) == 1
-
-
-def test_an_older_node_gets_one_process_for_each_request(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("IS_OLD", "1")
-    assert [node.ask("first"), node.ask("second")] == node.read_lines("requests") == ["first", "second"]
-    assert [line.partition(" ")[2] for line in node.read_lines("starts")] == ["rpc --lasting", "rpc", "rpc"]
 
 
 def test_it_has_exited_before_any_other_command_runs(node: Node) -> None:
