@@ -150,7 +150,10 @@ def test_each_module_in_common_is_needed_by_two_programs() -> None:
         own = {name for name in modules if is_inside(name, {f"wesher.{folder}"})}
         for name in find_dependencies(folder, {folder: own} | {n: modules[n] for n in own | {*shared}}) & {*shared}:
             shared[name].add(program)
-    assert {name for name, programs in shared.items() if len(programs) < 2} == set()
+
+    # Nodes are to carry out their own part of a change with this package. Once they do, this exception fails.
+    for_nodes = {name for name in shared if name.startswith("wesher.common.node_config.")}
+    assert {name for name, programs in shared.items() if len(programs) < 2} == for_nodes
 
 
 def test_the_folders_of_the_unit_tests_mirror_the_source() -> None:

@@ -24,8 +24,9 @@ from tests.lab.owners_computer import OWNER_COMMAND, make_environment
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import format_expiry
 from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file
+from wesher.common.rpc.protocol import ServeGuests
 from wesher.common.wording.faults import Fault
-from wesher.owner.fleet.guests import make_request
+from wesher.owner.fleet.guests import select_hub
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -98,7 +99,8 @@ class Company:
         await_mesh(self.nodes)
 
     def apply_guests(self) -> None:
-        call(self.scene.hub, make_request(self._parse(), "hub1"))
+        hub = select_hub(self._parse(), "hub1")
+        call(self.scene.hub, ServeGuests(net=hub.net, host=hub.host, port=hub.port, guests=hub.guests))
 
     def why(self, source: str, target: str) -> Verdict:
         done = subprocess.run([*self._command, "why", source, target, "--json"], stdout=subprocess.PIPE, check=False)

@@ -28,7 +28,7 @@ from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.mesh_file.parser import parse_mesh_file
 from wesher.common.rpc import diagnosis, protocol
 from wesher.common.wording.text import Name
-from wesher.owner.fleet.guests import make_request
+from wesher.owner.fleet.guests import select_hub
 from wesher.owner.main import run_command
 from wesher.owner.process import Outcome
 from wesher.owner.remote import handshake, session
@@ -82,7 +82,7 @@ class Fleet:
         file = parse_mesh_file(mesh_file.encode())
         self.now_s = 0.0
         self._settings = {name: file.select(name) for name in names}
-        self._guests = make_request(file, HUB).guests
+        self._guests = select_hub(file, HUB).guests
         self._known_guests = tuple(
             protocol.KnownGuest(name=guest.name, public_key=guest.public_key, address=guest.address)
             for guest in self._guests

@@ -62,6 +62,10 @@ class ExitFilter:
         open_ports = ExitFilter(entries).find_open_ports(guest).values()
         return all(ports & Ports.one(port, "tcp") for ports in open_ports)
 
+    def is_same_for(self, guests: Iterable[str], other: "ExitFilter") -> bool:
+        """Return whether both filters list the same addresses, and leave the same ports open there to these guests."""
+        return all(self.find_open_ports(guest) == other.find_open_ports(guest) for guest in guests)
+
     def restrict(self, entries: Iterable[PublicAddress]) -> "ExitFilter":
         """Return the filter that closes whatever this one or the `entries` do."""
         return ExitFilter(tuple(dict.fromkeys((*self.entries, *entries))))

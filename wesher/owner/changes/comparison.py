@@ -12,7 +12,7 @@ from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.grants import Grant
 from wesher.common.policy.policy import Policy
-from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.changes.settings import SettingsChange
 
 _UNKNOWN_OWNER: Final = bytes(32)
 _UNKNOWN_NETS: Final = {4: "198.18.0.0/24", 6: "2001:db8::/64"}
@@ -41,13 +41,13 @@ def list_kinds_of_node(old: MeshFile, new: MeshFile) -> dict[str, str]:
     return kinds
 
 
-def compare_nodes(old: MeshFile, new: MeshFile) -> dict[str, NodeChange]:
+def compare_nodes(old: MeshFile, new: MeshFile) -> dict[str, SettingsChange]:
     """Return the change for each kind of node whose settings differ between the files, by its label."""
     changes = {}
     for label, pattern in list_kinds_of_node(old, new).items():
         before = old.select(pattern)
         after = new.select(pattern)
-        if before != after and (change := NodeChange.between(before, after)).changes:
+        if before != after and (change := SettingsChange.between(before, after)).changes:
             changes[label] = change
     return changes
 

@@ -12,25 +12,20 @@ from wesher.common.config.changes import SETTABLE
 from wesher.common.findings import Finding, Severity, problem, warning
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import ROUTE_SETTINGS, MeshFile
+from wesher.common.node_config.config import Hub
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import Name
-from wesher.owner.changes.hubs import HubChange
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.guest_history import GuestHistory
-from wesher.owner.fleet.guests import find_heir
+from wesher.owner.fleet.guests import find_expiry_problem, find_heir, list_unadopted
 
 
-def check_guests(
-    file: MeshFile, fleet: Fleet, chosen: Collection[HubChange], changing: Mapping[str, HubChange]
-) -> Iterator[Finding]:
-    """Yield a problem for each reason why the file's guests can't be applied, along with any warnings.
-
-    A `HubChange` compares the guests that a node serves (`facts`) with those that the file gives it (`wanted`).
-    `chosen` has one for each node that the command applies to, and `changing` has only the ones that differ.
-    """
-    for hub in sorted({tunnel.via for _, tunnel in file.inventory.tunnels}.difference(fleet.own.logins)):
-        yield warning(f"you have no login for {hub}, so its guests were neither checked nor changed")
+def check_guests(file: MeshFile, fleet: Fleet, wanted: Mapping[str, Hub]) -> Iterator[Finding]:
+    """Yield a problem for each reason why the file's guests can't be applied, along with any warnings. `wanted` has the
+    hub that each chosen node should have."""
+    for name in sorted({tunnel.via for _, tunnel in file.inventory.tunnels}.difference(fleet.own.logins)):
+        yield warning(f"you have no login for {name}, so its guests were neither checked nor changed")
 
     # A guest's name can clash with that of any member that is in the mesh, or may come back by itself.
     node_names = {name.lower() for name, member in fleet.seen.items() if member.is_expected}
@@ -40,25 +35,27 @@ def check_guests(
         yield from map(problem, _list_route_conflicts(file, name, facts, fleet.guest_history))
         yield from map(problem, _list_inherited_rights(file, facts, node_names, fleet.tokens))
 
-    for change in chosen:
-        is_hub_in_file = change.wanted.net is not None
-        if is_hub_in_file and change.unlisted:  # guests that were added on the node by hand, and aren't in the file
-            yield problem(f"{change.node} cannot serve guests from the file while it has others")
+    hubs = {name: hub for name, hub in wanted.items() if hub.net is not None}
+    for name in hubs:
+        if list_unadopted(file.inventory, fleet.facts[name]):
+            yield problem(f"{name} cannot serve guests from the file while it has others")
 
     # A new guest's key and address are checked against the nodes' records, so those must be complete.
-    served_keys = {guest.public_key for change in chosen for guest in change.facts.guests}
-    has_new_guest = any(guest.public_key not in served_keys for change in chosen for guest in change.wanted.guests)
+    served_keys = {guest.public_key for name in wanted for guest in fleet.facts[name].guests}
+    has_new_guest = any(guest.public_key not in served_keys for hub in hubs.values() for guest in hub.guests)
     for name, facts in fleet.facts.items():
         if has_new_guest and facts.guests_problem:
             yield _quote(name, facts.guests_problem)
             yield problem(f"{name} cannot tell which guests it serves or has revoked, so none is admitted")
 
-    yield from (problem(change.expiry_problem) for change in chosen if change.expiry_problem)
+    for name in hubs:
+        if expiry_problem := find_expiry_problem(file.inventory, fleet.facts[name]):
+            yield problem(expiry_problem)
 
-    for name, change in changing.items():
-        is_hub_in_file = change.wanted.net is not None
-        if is_hub_in_file and change.facts.missing_guest_programs:
-            yield _quote(name, change.facts.missing_guest_programs)
+    for name, hub in hubs.items():
+        missing_programs = fleet.facts[name].missing_guest_programs
+        if missing_programs and hub != fleet.configs[name].hub:
+            yield _quote(name, missing_programs)
             yield problem(f"{name} cannot serve guests yet; install what it lacks, and try again")
 
 

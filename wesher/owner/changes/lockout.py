@@ -18,19 +18,19 @@ from typing import NamedTuple
 from privhelper.bounds import Address
 from wesher.common.admission.statements import Statements
 from wesher.common.config.guests import GuestAddress
-from wesher.common.config.options import describe_value
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, overlaps
-from wesher.common.mesh_file.parser import ROUTE_SETTINGS
+from wesher.common.node_config.config import Hub, NodeConfig, list_added_by_hand, read_config
+from wesher.common.node_config.narrowing import Spared, narrow
+from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Source, Target
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts, Guest
 from wesher.common.wording.text import Name
-from wesher.owner.changes.exits import ExitChange
-from wesher.owner.changes.hubs import HubChange
 from wesher.owner.fleet.census import pool_statements
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.gateways import read_policy
+from wesher.owner.fleet.guests import find_missing_key
 from wesher.owner.login_path import LoginPath
 from wesher.warden.rules import covers
 
@@ -49,9 +49,16 @@ class Lockout(NamedTuple):
         )
 
 
+class Verdict(NamedTuple):
+    """The logins that a node's change would cut off, and what its narrowing has to leave alone for their sake."""
+
+    spared: Spared
+    lockouts: Sequence[Lockout]
+
+
 @dataclass(frozen=True)
-class LockoutGuard:
-    """Checks changes against the logins of a `fleet`, which must have been surveyed with their paths.
+class LockoutCheck:
+    """Checks changes against the logins of a `fleet`, which must have been surveyed with their paths. Call `judge`.
 
     `cut_off` has the names and addresses from --cut-off, whose logins need no protection.
     """
@@ -59,7 +66,23 @@ class LockoutGuard:
     fleet: Fleet
     cut_off: Collection[str]
 
-    def find_lockout(self, node: Facts, new: Settings, served: Sequence[Guest]) -> Lockout | None:
+    def judge(self, node: Facts, wanted: NodeConfig) -> Verdict:
+        """Return what would happen to our logins while the node goes over to the `wanted` configuration, or later."""
+        present = read_config(node)
+        guests = self._list_endangered_guests(node, present, wanted)
+        addresses = self._list_endangered_addresses(node, present.exit_filter, wanted.exit_filter)
+
+        lockouts = list(guests.values())
+        if not lockouts and (present.settings, present.hub) != (wanted.settings, wanted.hub):
+            served = (*wanted.hub.guests, *list_added_by_hand(node))
+            if lockout := self._find_refused_login(node, wanted.settings, served):
+                lockouts.append(lockout)
+        lockouts += addresses.values()
+
+        admitted = self._list_dropped_sources(node, wanted.settings)
+        return Verdict(Spared(admitted=admitted, guests=list(guests), public_addresses=list(addresses)), lockouts)
+
+    def _find_refused_login(self, node: Facts, new: Settings, served: Sequence[Guest]) -> Lockout | None:
         """Return a login that the node would no longer let through with the `new` settings, if there is one.
 
         `served` are the guests whose hub the node will then be, with the names that they have in the `new` settings.
@@ -81,52 +104,59 @@ class LockoutGuard:
                 return Lockout(source, path)
         return None
 
-    def keep_guests(self, node: Facts, wanted: Settings) -> Settings:
-        """Return the `wanted` settings, but with any guest that one of our logins comes from put back, along with the
-        route to it.
+    def _list_dropped_sources(self, node: Facts, wanted: Settings) -> list[GuestAddress]:
+        """Return the guests that our logins come from, and that the node would no longer have in its settings.
 
-        This is for the fallback that only takes access away. A hostile node could claim that the owner's own guest is
-        revoked, so that every node's `wanted` settings drop it. Unless we put it back, each node's change would then be
-        refused as a lock-out, and no node would close anything.
+        A hostile node could claim that the owner's own guest is revoked, so that every node's `wanted` settings drop
+        it. Unless we spare it, each node's narrowing would be refused as a lock-out, and none would close anything.
         """
-        present = node.saved_settings
-        guests_by_address: dict[Address, GuestAddress] = {guest.address: guest for guest in present.guests}
+        remaining = set(wanted.guests)
+        dropped: dict[Address, GuestAddress] = {
+            guest.address: guest for guest in node.saved_settings.guests if guest not in remaining
+        }
+        if not dropped:
+            return []
+
+        sources = []
         for path in self._list_paths(node):
-            guest = guests_by_address.get(path.source)
-            if guest is None or guest in wanted.guests or self._may_cut_off(guest.name, path):
-                continue
+            guest = dropped.get(path.source)
+            if guest and guest not in sources and not self._may_cut_off(guest.name, path):
+                sources.append(guest)
+        return sources
 
-            # Put the guest back, in place of any entry that has taken its address.
-            others = [other for other in wanted.guests if other.address != guest.address]
-            wanted = wanted.with_values({"guests": describe_value((*others, guest))})
-
-            # A setting that would lose its route to the guest keeps its whole present value.
-            for setting in ROUTE_SETTINGS:
-                has_route_now = covers(present.list_subnets(setting), guest.address)
-                if has_route_now and not covers(wanted.list_subnets(setting), guest.address):
-                    wanted = wanted.with_values({setting: present.get_explicit(setting)})
-        return wanted
-
-    def list_endangered_guests(self, change: HubChange) -> dict[Guest, Lockout]:
-        """Return those of a hub's guests that one of our logins comes from, and whose tunnels the `change` would
+    def _list_endangered_guests(self, node: Facts, present: NodeConfig, wanted: NodeConfig) -> dict[Guest, Lockout]:
+        """Return those of a hub's guests that one of our logins comes from, and whose tunnels the change would
         interrupt, each with that login."""
-        served = {guest.address: guest for guest in change.facts.guests}
+        if present.hub == wanted.hub:
+            return {}
+        interim = narrow(present, wanted, Spared(), self.fleet.now).hub
+        gets_other_key = find_missing_key(self._inventory, node) is not None  # than the one that the devices know
+
+        served = {guest.address: guest for guest in node.guests}
         endangered = {}
-        for path in self._list_paths(change.facts):
+        for path in self._list_paths(node):
             guest = served.get(path.source)
-            if guest and not self._may_cut_off(guest.name.raw, path) and not _survives_hub_change(change, guest, path):
+            if guest is None or self._may_cut_off(guest.name.raw, path):
+                continue
+            if gets_other_key or not _survives_hub_change(guest, path, present.hub, interim, wanted.hub):
                 endangered[guest] = Lockout(guest.name.raw, path)
         return endangered
 
-    def list_endangered_addresses(self, change: ExitChange) -> dict[Address, Lockout]:
+    def _list_endangered_addresses(
+        self, node: Facts, present: ExitFilter, wanted: ExitFilter
+    ) -> dict[Address, Lockout]:
         """Return the nodes' public addresses that an exit node's new filter would close to our logins, during the
-        `change` or afterwards. Each address comes with the login that it would cut off.
+        change or afterwards. Each address comes with the login that it would cut off.
 
         This matters if our computer is a guest that reaches the internet, and so those addresses, through that exit.
         """
-        reported = self.fleet.reported_paths.get(change.hub)
+        if present == wanted:
+            return {}
+        interim = present.restrict(wanted.entries)  # only lets through what both of them do
+
+        reported = self.fleet.reported_paths.get(node.name.raw)
         endangered: dict[Address, Lockout] = {}
-        for guest in self.fleet.facts[change.hub].guests:
+        for guest in node.guests:
             if not guest.has_exit or guest.address is None:
                 continue
             paths = [path for path in self._paths_from_outside if path.source == guest.address]
@@ -141,10 +171,9 @@ class LockoutGuard:
                 bypasses_exit = covers(guest.reach, path.target)  # the target is in the mesh, or in one of its subnets
                 if bypasses_exit or self._may_cut_off(name, path):
                     continue
-                is_open_now = change.present.is_open(name, path.target, path.port)
-                # While the rollout lasts, the filter is `narrowed` to what both the old and the new one let through.
-                is_open_meanwhile = change.narrowed.is_open(name, path.target, path.port)
-                is_open_afterwards = change.wanted.is_open(new_name, path.target, path.port)
+                is_open_now = present.is_open(name, path.target, path.port)
+                is_open_meanwhile = interim.is_open(name, path.target, path.port)
+                is_open_afterwards = wanted.is_open(new_name, path.target, path.port)
                 if is_open_now and not (is_open_meanwhile and is_open_afterwards):
                     endangered[path.target] = Lockout(name, path)
         return endangered
@@ -296,22 +325,18 @@ class LockoutGuard:
         return source is not None and policy.allows(source, self._locate(node, path))
 
 
-def _survives_hub_change(change: HubChange, guest: Guest, path: LoginPath) -> bool:
-    """Return whether a login that comes from this guest goes on working at every step of the hub's `change`, without a
+def _survives_hub_change(guest: Guest, path: LoginPath, present: Hub, interim: Hub, wanted: Hub) -> bool:
+    """Return whether a login that comes from this guest goes on working at every step of its hub's change, without a
     new configuration on the device.
 
     The guest must keep its tunnel, its expiry, the hub's DNS server if ssh needs that, and a route to the target.
     """
-    if change.missing_key:  # the hub gets another guest-key than the one by which the device knows it
-        return False
-
     # Find the guest as the hub serves it throughout the change.
-    interface = change.facts.guest_interface
-    if not guest.is_from_file:  # it was added by hand, and stays as it is unless the file now lists it
-        during_change = _find_by_key(change.wanted.guests, guest.public_key) or guest
-    elif interface is None or (interface.net, interface.port) != (change.wanted.net, change.wanted.port):
+    if guest not in present.guests:  # it was added by hand, and stays as it is unless the file now lists it
+        during_change = _find_by_key(wanted.guests, guest.public_key) or guest
+    elif present.net is None or (present.net, present.port) != (wanted.net, wanted.port):
         return False  # the hub's interface is new, or gets another network or port
-    elif restricted := _find_by_key(change.staying, guest.public_key):
+    elif restricted := _find_by_key(interim.guests, guest.public_key):
         during_change = restricted  # it keeps its tunnel, with only the rights that it has both before and afterwards
     else:
         return False  # the rollout cuts it off, at least for a while

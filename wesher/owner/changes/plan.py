@@ -1,33 +1,31 @@
 """Compare a mesh file with a fleet. `plan` shows the result, and `apply` and the commands that edit the file carry it
-out, in the order of steps.py.
+out, in the rounds of rounds.py.
 
 A mistake that one node finds, or a node that fails, stops the change everywhere. But that must never leave access open
-which the file takes away. So a plan that has obstacles can still fall back on closing (closing.py).
+which the file takes away. So a plan that has obstacles can still bring each node to its `interim` configuration.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from ipaddress import ip_network
 from typing import Final
 
-from wesher.common.config.changes import list_changes
-from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.findings import Finding, Severity, problem, warning
 from wesher.common.mesh_file.parser import MeshFile, describe_wrong_access, list_wrong_sources
+from wesher.common.node_config.config import NodeConfig, list_exit_guests
+from wesher.common.node_config.narrowing import Spared, narrow
 from wesher.common.policy.grants import Grant, Target
 from wesher.common.policy.method import Method
-from wesher.common.rpc.protocol import GetPlan, Guest
-from wesher.common.wording.text import Name
+from wesher.common.rpc.protocol import Apply, GetPlan
 from wesher.owner.changes import conflicts
-from wesher.owner.changes.closing import leave_out_guests
-from wesher.owner.changes.exits import ExitChange, compare_exits, list_exit_warnings
-from wesher.owner.changes.hubs import GuestChange, HubChange
-from wesher.owner.changes.lockout import Lockout, LockoutGuard
-from wesher.owner.changes.nodes import NodeChange
-from wesher.owner.fleet.census import find_approved_keys
-from wesher.owner.fleet.drift import predict_settings, select_changes
+from wesher.owner.changes.desired import desire, leave_out_guests, list_exit_nodes
+from wesher.owner.changes.keys import KeyDelivery, plan_key_delivery
+from wesher.owner.changes.lockout import Lockout, LockoutCheck
+from wesher.owner.changes.settings import SettingsChange
+from wesher.owner.fleet.drift import predict_settings
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.gateways import read_policy
 from wesher.owner.fleet.guest_routes import describe_missing_routes
@@ -60,76 +58,127 @@ class Scope:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Review:
+    """A node's own answer to the `request` for its new settings.
+
+    change     the settings that change, with the old values as the node has given them in this answer
+    digest     what it wants to see again when it gets them. A container, which can't, has None.
+    method     how it will take them
+    """
+
+    request: GetPlan
+    change: SettingsChange
+    digest: str | None
+    method: Method
+    warnings: Sequence[str]
+
+    def make_request(self, *, may_open: bool) -> Apply:
+        """Return the request that gives the node its settings, and that it refuses if those have changed since its
+        review. `may_open` is the user's consent to leaving all its ports open."""
+        return Apply(
+            values=self.request.values,
+            non_relays=self.request.non_relays,
+            cut_off=self.request.cut_off,
+            digest=self.digest or "",
+            may_open=may_open,
+            may_restart=self.method.restarts,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeChange:
+    """What the node `name` has at the time `now`, and what it should have.
+
+    lockouts   the logins of ours that the change would cut off, which forbid it
+    spared     what those depend on, and what `interim` therefore keeps
+    key        the guest-key that it lacks, if any
+    review     what it says about its new settings. Without one, those aren't sent.
+    """
+
+    name: str
+    now: float
+    present: NodeConfig
+    wanted: NodeConfig
+    spared: Spared = field(default_factory=Spared)
+    lockouts: Sequence[Lockout] = ()
+    key: KeyDelivery | None = None
+    review: Review | None = None
+
+    @cached_property
+    def interim(self) -> NodeConfig:
+        """The configuration that only allows what the node allows both before and afterwards."""
+        return narrow(self.present, self.wanted, self.spared, self.now)
+
+    @property
+    def changes_settings(self) -> bool:
+        return self.review is not None and bool(self.review.change.changes)
+
+    @property
+    def changes_more_than_settings(self) -> bool:
+        return replace(self.present, settings=self.wanted.settings) != self.wanted
+
+    @property
+    def changes_hub(self) -> bool:
+        return self.present.hub != self.wanted.hub
+
+    @property
+    def changes_exit(self) -> bool:
+        return self.present.exit_filter != self.wanted.exit_filter
+
+    @property
+    def keeps_guests(self) -> bool:
+        """Whether any guest keeps its tunnel to this node, for another reason than that it is spared."""
+        return bool(narrow(self.present, self.wanted, Spared(), self.now).hub.guests)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the node lacks its guest-key, and can't get it now."""
+        return self.key is not None and bool(self.key.obstacle)
+
+
+@dataclass(frozen=True, kw_only=True)
 class Plan:
     """What the `file` would change on the `fleet`. Here, the file lacks the sections of any guests that are revoked.
 
-    requests     what to ask each chosen node, to have it check its part
-    nodes        the changes of settings
-    hubs         the changes to the guests that a node serves, and `guest_changes` the same, line by line
-    exits        the changes to the exit nodes' filters
-    lockouts     the logins of ours that each node's change would cut off
-    spared       the guests that carry those logins, which each hub therefore leaves as they are
-    recipients   the approved key of each hub that is to get its guest-key
-    waiting      the hubs that can't get theirs, and why
-    findings     a problem is an obstacle, which forbids any change but taking access away
-
-    The nodes' own review (survey/review.py) adds:
-
-    digests      what each node wants to see again when it gets its settings. A container, which can't, has None.
-    methods      how it will take them
-    remarks      its warnings
+    changes    by node. Once the nodes have reviewed their parts (survey/review.py), those with nothing to do are gone.
+    findings   a problem is an obstacle, which forbids any change but taking access away
     """
 
     fleet: Fleet
     file: MeshFile
     scope: Scope
-    guard: LockoutGuard
-    requests: Mapping[str, GetPlan]
-    nodes: Mapping[str, NodeChange]
-    hubs: Mapping[str, HubChange]
-    guest_changes: Sequence[GuestChange]
-    exits: Mapping[str, ExitChange]
-    lockouts: Mapping[str, Sequence[Lockout]]
-    spared: Mapping[str, Collection[Guest]]
-    recipients: Mapping[str, bytes]
-    waiting: Mapping[str, str]
+    changes: Mapping[str, NodeChange]
     findings: Sequence[Finding]
-    digests: Mapping[str, str | None] = field(default_factory=dict)
-    methods: Mapping[str, Method] = field(default_factory=dict)
-    remarks: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     @property
     def obstacles(self) -> list[Finding]:
         return [finding for finding in self.findings if finding.severity is Severity.PROBLEM]
 
+    def with_obstacles(self, *texts: str) -> Plan:
+        return replace(self, findings=[*self.findings, *map(problem, texts)])
+
+    @cached_property
+    def reviews(self) -> Mapping[str, Review]:
+        """The reviews of the nodes whose settings differ from the file."""
+        return {
+            name: change.review for name, change in self.changes.items() if change.review and change.changes_settings
+        }
+
     @property
     def settable(self) -> list[str]:
-        """The nodes that differ from the file, and can change their own settings."""
-        return [name for name in self.nodes if self.digests[name] is not None]
-
-    @property
-    def restarting(self) -> list[str]:
-        """The `settable` nodes that restart. That can cut a tunnel, so they are changed in turns."""
-        return [name for name in self.settable if self.methods[name].restarts]
-
-    @property
-    def immediate(self) -> list[str]:
-        """The other `settable` nodes, which are all changed at once."""
-        return [name for name in self.settable if not self.methods[name].restarts]
+        """The nodes whose settings differ from the file, and that can change them."""
+        return [name for name, review in self.reviews.items() if review.digest is not None]
 
     @property
     def containers(self) -> list[str]:
-        """The nodes that differ from the file, but run in containers."""
-        return [name for name in self.nodes if self.digests[name] is None]
+        """The nodes whose settings differ from the file, but that run in containers."""
+        return [name for name, review in self.reviews.items() if review.digest is None]
 
     @property
     def changing(self) -> list[str]:
-        """The nodes whose settings, guests or exit a rollout changes."""
-        return list(dict.fromkeys((*self.settable, *self.hubs, *self.exits)))
-
-    @property
-    def exit_changes(self) -> list[GuestChange]:
-        return [line for change in self.exits.values() for line in change.list_changes()]
+        """The nodes that a rollout changes."""
+        others = [name for name, change in self.changes.items() if change.changes_more_than_settings]
+        return list(dict.fromkeys((*self.settable, *others)))
 
     def only_forgets(self, guests: Collection[str]) -> bool:
         """Return whether all that the plan does is to delete these guests, and the routes to them, from the nodes'
@@ -137,35 +186,39 @@ class Plan:
 
         `revoke` may then carry out the plan, without applying unrelated edits of the file.
         """
-        for node in self.nodes.values():
-            without_guests = leave_out_guests(node.old, guests, addresses=())
-            planned_changes = node.old.diff(node.new)
-            permitted_changes = node.old.diff(without_guests)
-            if planned_changes != permitted_changes:
+        for review in self.reviews.values():
+            old = review.change.old
+            if old.diff(review.change.new) != old.diff(leave_out_guests(old, guests, addresses=())):
                 return False
-        return not self.hubs and all(change.opens_nothing for change in self.exits.values())
+
+        for change in self.changes.values():
+            present = change.present
+            wanted_filter = change.wanted.exit_filter
+            if replace(present, settings=change.wanted.settings, exit_filter=wanted_filter) != change.wanted:
+                return False
+            narrowed_filter = present.exit_filter.restrict(wanted_filter.entries)
+            if not wanted_filter.is_same_for(list_exit_guests(present), narrowed_filter):
+                return False
+        return True
 
     def is_limited_to(self, old: MeshFile, new: MeshFile) -> bool:
         """Return whether the plan does nothing but carry out the edit from the `old` file to the `new` one.
 
-        Each setting that it changes must go from its value in `old` to its value in `new`, and no hub or exit may
-        change. If the user has agreed to the edit, such a plan needs no second confirmation.
+        Each setting that it changes must go from its value in `old` to its value in `new`, and nothing else may change.
+        If the user has agreed to the edit, such a plan needs no second confirmation.
         """
-        for name, node in self.nodes.items():
+        for name, review in self.reviews.items():
             before = old.select(name)
             after = new.select(name)
-            for option, old_text, new_text in node.changes:
+            for option, old_text, new_text in review.change.changes:
                 if old_text != before.get_explicit(option.name) or new_text != after.get_explicit(option.name):
                     return False
-        return not self.hubs and not self.exits
+        return not any(change.changes_more_than_settings for change in self.changes.values())
 
 
 def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     """Return what the fleet's file would change on the `chosen` nodes, and on the exit nodes that enforce their rules.
     This asks no node and changes nothing."""
-    facts = {name: fleet.facts[name] for name in chosen if name in fleet.facts}
-    guard = LockoutGuard(fleet, scope.cut_off)
-    lockouts: dict[str, list[Lockout]] = {}
     is_about_whole_file = not scope.edited_guests  # as opposed to a command that only edits some guests
     mistakes = list(_find_idle_assertions(fleet)) if is_about_whole_file else []
 
@@ -181,46 +234,25 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
             mistakes.append(problem(f"{text}; update your copy of the file, or delete that section"))
     file = fleet.file.leave_out_guests(revoked_guests) if revoked_guests else fleet.file
 
-    # Compare the guests that each node serves with the file's. This covers every node, since any may be about to become
-    # a hub, or to stop being one. `hubs` then keeps only the nodes whose guests change.
-    guest_comparisons = {name: HubChange.of(file, node, fleet.now) for name, node in facts.items()}
-    known_keys = {guest.public_key for guest in fleet.guest_history.known}
-    guest_changes = [line for hub in guest_comparisons.values() for line in hub.list_changes(known_keys)]
-    hubs = {line.node: guest_comparisons[line.node] for line in guest_changes}
-    spared = {}
-    for name, hub in hubs.items():
-        # A guest that carries one of our logins keeps its tunnel, and the login is reported as a lock-out.
-        spared[name] = guard.list_endangered_guests(hub)
-        lockouts[name] = list(spared[name].values())
-    mistakes += conflicts.check_guests(file, fleet, guest_comparisons.values(), hubs)
+    lockout_check = LockoutCheck(fleet, scope.cut_off)
+    changes = {}
+    for name, wanted in desire(file, fleet, chosen, scope.released, only=scope.new_nodes).items():
+        spared, lockouts = lockout_check.judge(fleet.facts[name], wanted)
+        change = NodeChange(
+            name=name, now=fleet.now, present=fleet.configs[name], wanted=wanted, spared=spared, lockouts=lockouts
+        )
+        if change.changes_hub:
+            change = replace(change, key=plan_key_delivery(fleet, name, scope.new_keys))
+        changes[name] = change
+    chosen_hubs = {name: changes[name].wanted.hub for name in chosen if name in changes}
+    mistakes += conflicts.check_guests(file, fleet, chosen_hubs)
 
-    # Of the hubs that lack their guest-key, the `recipients` will be sent it, and the others are left `waiting`.
-    recipients, waiting = _plan_key_deliveries(fleet, hubs, scope)
-
-    # Compare each node's settings with the file's, and prepare the request that has the node review them. It also says
-    # which nodes may not relay. Some of `fleet.names` come from nodes, which may be hostile, so only well-formed names
-    # are passed on.
-    non_relays = tuple(Name(name) for name in fleet.names if NAME_PATTERN.fullmatch(name) and not file.may_relay(name))
-    requests = {}
-    nodes = {}
-    for name, node in facts.items():
-        values = tuple(file.select(name).items())
-        requests[name] = GetPlan(values=values, non_relays=non_relays, cut_off=tuple(scope.cut_off))
-        if changes := list_changes(node.saved_settings, select_changes(file, node)):
-            nodes[name] = NodeChange.of(node.saved_settings, changes).on(node, file.inventory)
-        lockout = guard.find_lockout(node, predict_settings(file, node), guest_comparisons[name].wanted.guests)
-        if lockout and not lockouts.get(name):
-            lockouts[name] = [lockout]
-
-    # Compare the exit nodes' filters, which limit what guests reach at the nodes' public addresses.
-    exits = {}
-    findings = list(list_exit_warnings(file, fleet))
-    for change in compare_exits(file, fleet, chosen, scope.released, only=scope.new_nodes):
-        endangered = guard.list_endangered_addresses(change)
-        exits[change.hub] = change.sparing(endangered)  # the addresses of our logins stay open while the rest closes
-        if endangered:
-            lockouts.setdefault(change.hub, []).extend(endangered.values())
-            findings.append(problem(f"the exit of {change.hub} would cut off your own login"))
+    findings = []
+    for name in list_exit_nodes(file):
+        if not fleet.is_in_mesh(name):
+            findings.append(warning(f"the exit of {name} was not checked, and may let through what the rules close"))
+        elif name in changes and changes[name].spared.public_addresses:
+            findings.append(problem(f"the exit of {name} would cut off your own login"))
 
     # Warn of whatever in the file probably isn't what was meant, such as a section that matches no node.
     doubts = [*file.list_doubts([*fleet.names, *fleet.tokens]), *describe_missing_routes(file)]
@@ -230,22 +262,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     # A plan for new nodes only has the exits filter their public addresses, which no mistake elsewhere may prevent.
     if not scope.new_nodes:
         findings = [*mistakes, *findings]
-    return Plan(
-        fleet=fleet,
-        file=file,
-        scope=scope,
-        guard=guard,
-        requests=requests,
-        nodes=nodes,
-        hubs=hubs,
-        guest_changes=guest_changes,
-        exits=exits,
-        lockouts={name: logins for name, logins in lockouts.items() if logins},
-        spared=spared,
-        recipients=recipients,
-        waiting=waiting,
-        findings=findings,
-    )
+    return Plan(fleet=fleet, file=file, scope=scope, changes=changes, findings=findings)
 
 
 def _find_idle_assertions(fleet: Fleet) -> Iterator[Finding]:
@@ -286,37 +303,3 @@ def _find_ways_around_assertions(fleet: Fleet) -> Iterator[str]:
                         f"the assertion fails: {source} {access} on {name} at its address {address}, through the "
                         f"gateway {gateway}; give {gateway} rules that leave out that address"
                     )
-
-
-def _plan_key_deliveries(
-    fleet: Fleet, hubs: Mapping[str, HubChange], scope: Scope
-) -> tuple[dict[str, bytes], dict[str, str]]:
-    """Return which hubs can be sent the guest-key that they lack, each with its approved public key, and which can't,
-    each with the reason.
-
-    Only an approved node is given a key. Having a login isn't enough: an old version of the mesh file may still have
-    the login of a machine that has been stolen and revoked since.
-    """
-    lacking = {name: hub for name, hub in hubs.items() if hub.missing_key}
-    if not lacking:
-        return {}, {}
-    approved = find_approved_keys(fleet.inventory, fleet.facts, fleet.own.revoked_nodes)
-    keys_on_nodes = {node.guest_interface.public_key for node in fleet.facts.values() if node.guest_interface}
-
-    recipients = {}
-    waiting = {}
-    for name, hub in lacking.items():
-        has_local_copy = hub.missing_key in scope.new_keys or hub.missing_key in fleet.own.guest_keys
-        can_be_fetched = fleet.own.is_owner and hub.may_fetch_key and hub.missing_key in keys_on_nodes
-        if name not in approved:
-            waiting[name] = (
-                f"its login leads to no running, approved node; after a rebuild, run: wesher-owner add {name}"
-            )
-        elif has_local_copy or can_be_fetched:
-            recipients[name] = approved[name]
-        else:
-            waiting[name] = (
-                "this computer has no copy of it; have an owner who has one run `wesher-owner apply` or, if none has, "
-                f"run: wesher-owner guest new-key {name}"
-            )
-    return recipients, waiting

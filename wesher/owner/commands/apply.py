@@ -50,8 +50,8 @@ def apply_file(
             rollout.require_match()
             conclude(rollout.plan, project.path)  # tell the user that the nodes match the file
 
-            # The `recipients` are the hubs that were to be sent a guest-key, which happens when guests move to them.
-            new_hubs = list(rollout.plan.recipients)
+            # A hub gets a guest-key when guests move to it.
+            new_hubs = [name for name, change in rollout.plan.changes.items() if change.key]
             if not verify_endpoints(session, rollout.plan.file.inventory, new_hubs):
                 raise ProblemFound
         finally:

@@ -11,6 +11,7 @@ from wesher.common.config.patterns import NameIndex
 from wesher.common.connections.arguments import Destination, find_address
 from wesher.common.connections.entries import SearchRecord
 from wesher.common.mesh_file.inventory import matches, suggest
+from wesher.common.node_config.config import list_added_by_hand
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
@@ -96,8 +97,9 @@ def _narrow(
     addresses = tuple(address for address, name in guests.items() if name in guest_names)
 
     hubs = []
-    for hub, guest in list_served(facts):
-        if not guest.is_from_file and matches(patterns, guest.name.raw):
-            terminal.warn(f"{guest.name} was added by hand, so other nodes take it for {hub}, which is shown too")
-            hubs.append(hub)
+    for hub, node in facts.items():
+        for guest in list_added_by_hand(node):
+            if matches(patterns, guest.name.raw):
+                terminal.warn(f"{guest.name} was added by hand, so other nodes take it for {hub}, which is shown too")
+                hubs.append(hub)
     return replace(question, sources=tuple(map(Name, (*patterns, *hubs))), addresses=addresses)

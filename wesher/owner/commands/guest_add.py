@@ -44,7 +44,7 @@ from wesher.owner import terminal
 from wesher.owner.changes.addresses import list_free_addresses, list_free_nets
 from wesher.owner.changes.comparison import compare_nodes
 from wesher.owner.changes.conflicts import list_key_conflicts
-from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.changes.settings import SettingsChange
 from wesher.owner.fleet.drift import predict_settings
 from wesher.owner.fleet.fleet import Fleet, OwnRecords
 from wesher.owner.fleet.gateways import describe_implied_gains
@@ -346,7 +346,7 @@ class _Addition:
         # A node without access rules would open every port to its first guest, which takes a separate consent.
         opened_nodes = []
         for name, node in fleet.facts.items():
-            if NodeChange.between(node.saved_settings, predict_settings(self.file, node)).opens_to_guests:
+            if SettingsChange.between(node.saved_settings, predict_settings(self.file, node)).opens_to_guests:
                 opened_nodes.append(name)
         confirm_opening_to_guests(opened_nodes, new.may_open, yes=yes)
 
@@ -356,10 +356,7 @@ class _Addition:
         self._hand_out_configurations(GuestKeys(self.session, KeyCopies.find(self.project.key, inventory)), fleet.facts)
 
         # An endpoint can only be tested if its hub serves the file's guests already.
-        serving_hubs = []
-        for hub, interface in interfaces.items():
-            if interface and interface.is_from_file and not interface.is_dormant:
-                serving_hubs.append(hub)
+        serving_hubs = [hub for hub in self._hubs if fleet.configs[hub].hub.net is not None]
         with noting(_ADDED_ANYWAY.format(self._subject)):
             if not verify_endpoints(self.session, inventory, serving_hubs):
                 raise ProblemFound

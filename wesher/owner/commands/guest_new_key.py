@@ -56,9 +56,9 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
         only_this_hub = select_affected(file.inventory, lambda name: name == node)
         rollout = Rollout.prepare(project, session, file, only_this_hub, scope)
         rollout.keys.hold(new_key)  # for the rollout to send to the hub
-        if node in rollout.plan.lockouts:  # one of our own logins depends on a guest that the new key would cut off
+        if (change := rollout.plan.changes.get(node)) and change.lockouts:  # the new key would cut off our own guest
             raise CommandError("nothing was changed; if you have another way in, pass that --cut-off to this command")
-        has_hub_answered = node in rollout.plan.hubs  # a hub only gets a change if it has answered
+        has_hub_answered = change is not None and change.changes_hub  # a hub only gets a change if it has answered
 
         old_keys = _list_old_keys(before.inventory, node, rollout.facts)
         if old_keys:

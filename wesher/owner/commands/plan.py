@@ -44,10 +44,9 @@ def show_plan(
         else:
             terminal.show(*describe_plan(plan), *describe_members(fleet))
 
-        # A *deviation* is a difference from the file that `apply` can't fix. Only the nodes that have reviewed their
-        # part of the plan are checked for those, and they are the keys of `digests`.
-        reviewers_facts = {name: fleet.facts[name] for name in plan.digests}
-        deviating = warn_of_deviations(plan, reviewers_facts, pending=plan.nodes)
+        # A *deviation* is a difference from the file that `apply` can't fix.
+        reviewers = [name for name in selection.chosen if name in fleet.facts and name not in session.failures]
+        deviating = warn_of_deviations(plan, {name: fleet.facts[name] for name in reviewers}, pending=plan.reviews)
 
         if plan.obstacles:
             raise CommandError(plan.obstacles[0].text)
@@ -55,6 +54,6 @@ def show_plan(
         if not words:  # the plan is for the whole mesh, so the file must not omit any node
             require_all_listed(fleet.running.values(), file.inventory)
         require_in_force(fleet.members)  # the members without a login must match the file too
-        if plan.nodes or plan.hubs or plan.exits or deviating:
+        if plan.changes or deviating:
             raise ProblemFound
         conclude(plan, project.path)  # tells the user that the nodes match the file

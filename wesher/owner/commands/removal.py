@@ -124,7 +124,7 @@ def _forget_revoked_guests(
         file = project.read_trusted()
         # The revocation has edited the file already. With no further edit, the rollout only covers the outdated nodes.
         rollout = Rollout.prepare_edit(project, session, old=file, new=file, cut_off=cut_off, outdated=admitting_nodes)
-        if rollout.obstacles or not rollout.plan.only_forgets(revoked.list_names()):
+        if rollout.plan.obstacles or not rollout.plan.only_forgets(revoked.list_names()):
             return False
         rollout.carry_out(opened=())  # no node may have its filtering turned off
     except (CommandError, OSError) as error:

@@ -26,7 +26,7 @@ def add_exit_use(fleet: Fleet, uses: Mapping[str, RuleUses], excerpts: Mapping[s
         last_used: dict[str, int] = {}
         doubtful_until: dict[str, int] = {}
         for hub, guests in exit_guests.items():
-            exit_filter = fleet.facts[hub].exit_filter if hub in fleet.facts else None
+            exit_filter = fleet.configs[hub].exit_filter if hub in fleet.facts else None
             addresses = {entry.address for entry in exit_filter.entries if entry.node == name} if exit_filter else None
             if hub == name or addresses == set():  # this hub doesn't apply the node's rules
                 continue

@@ -15,6 +15,7 @@ from wesher.common.connections.entries import RuleUses
 from wesher.common.mesh_file.guests import Tunnel
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.node_config.config import NodeConfig, list_added_by_hand, read_config
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts, Health, Member, Running
 from wesher.common.wording.text import Name
@@ -185,6 +186,16 @@ class Fleet:
         return list_served(self.facts)
 
     @cached_property
+    def configs(self) -> Mapping[str, NodeConfig]:
+        """What each node that has answered has of the things that the mesh file decides."""
+        return {name: read_config(node) for name, node in self.facts.items()}
+
+    @cached_property
+    def added_by_hand(self) -> Sequence[ServedGuest]:
+        """Those of the `guests` that are in none of the `configs`."""
+        return [ServedGuest(name, guest) for name, node in self.facts.items() for guest in list_added_by_hand(node)]
+
+    @cached_property
     def guest_history(self) -> GuestHistory:
         return GuestHistory.pool(self.facts, self.own.revoked_guests)
 
@@ -192,7 +203,7 @@ class Fleet:
         """Return whether this is the guest's only hub, or the only one of its two that may work."""
         entry = self.inventory.guests.get(guest)
         if entry is None:  # it was added by hand, or else it is on its way out
-            return (hub, guest) in self._added_by_hand
+            return (hub, guest) in self._names_added_by_hand
         if self.guest_history.find_witness(entry):  # it is revoked
             return False
         if len(entry.tunnels) == 1:
@@ -208,8 +219,8 @@ class Fleet:
         return tunnel.via in self.down or has_dead_endpoint or is_unserved
 
     @cached_property
-    def _added_by_hand(self) -> Collection[tuple[str, str]]:
-        return {(via, guest.name.raw) for via, guest in self.guests if not guest.is_from_file}
+    def _names_added_by_hand(self) -> Collection[tuple[str, str]]:
+        return {(via, guest.name.raw) for via, guest in self.added_by_hand}
 
     @cached_property
     def _served_keys(self) -> Collection[tuple[str, bytes | None]]:

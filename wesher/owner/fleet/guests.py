@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
 from privhelper.bounds import Network
 from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
-from wesher.common.rpc.protocol import Facts, Guest, ServeGuests
+from wesher.common.node_config.config import Hub, list_added_by_hand
+from wesher.common.rpc.protocol import Facts, Guest
+from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name, abbreviate_list, format_duration
 from wesher.owner.fleet.guest_routes import select_guest_routes
 
@@ -71,12 +75,12 @@ def find_expiry_problem(inventory: Inventory, node: Facts) -> str:
     return ""
 
 
-def make_request(file: MeshFile, node: str) -> ServeGuests:
-    """Return the request that tells a node which guests to serve according to the file, and on which network and port.
-    A node that is no hub is told to serve none."""
+def select_hub(file: MeshFile, node: str) -> Hub:
+    """Return which guests a node should serve according to the file, and on which network and port. The `key` is None
+    if the file names none."""
     inventory = file.inventory
     if node not in inventory.guest_nets:
-        return ServeGuests(net=None)
+        return Hub()
 
     routes = select_guest_routes(file, node)
     guests = []
@@ -84,7 +88,7 @@ def make_request(file: MeshFile, node: str) -> ServeGuests:
         guests.append(replace(to_guest(name, entry, entry.get_tunnel(node)), reach=routes[name]))
     guest_net = inventory.guest_nets[node]
     endpoint = guest_net.endpoint
-    return ServeGuests(net=guest_net.net, host=endpoint.host, port=endpoint.port, guests=tuple(guests))
+    return Hub(net=guest_net.net, host=endpoint.host, port=endpoint.port, guests=tuple(guests), key=guest_net.key)
 
 
 def to_guest(name: str, entry: GuestEntry, tunnel: Tunnel) -> Guest:
@@ -104,6 +108,49 @@ def to_guest(name: str, entry: GuestEntry, tunnel: Tunnel) -> Guest:
 
 def can_have_guests(inventory: Inventory) -> bool:
     return bool(inventory.owners) and inventory.net is not None and inventory.net.version == 4
+
+
+def list_unadopted(inventory: Inventory, node: Facts) -> list[Guest]:
+    """Return the guests that were added on the node by hand, and that the file doesn't *adopt* by listing them with the
+    same key and address. There are none if the file can't list guests, which takes an owner and an IPv4 overlay net."""
+    added_by_hand = list_added_by_hand(node)
+    if not added_by_hand or not can_have_guests(inventory):
+        return []
+    adopted = {(tunnel.public_key, tunnel.address) for _, tunnel in inventory.tunnels if tunnel.via == node.name.raw}
+    return [guest for guest in added_by_hand if (guest.public_key, guest.address) not in adopted]
+
+
+def list_deleted(inventory: Inventory, hub: Hub) -> list[Guest]:
+    """Return the guests that a hub serves for the file, and whose keys are no longer in it."""
+    return [guest for guest in hub.guests if guest.public_key not in inventory.guests_by_key]
+
+
+def find_missing_key(inventory: Inventory, node: Facts) -> bytes | None:
+    """Return the public half of the guest-key that the file gives a node, unless the node has that key."""
+    guest_net = inventory.guest_nets.get(node.name.raw)
+    if guest_net is None or (node.guest_interface and node.guest_interface.public_key == guest_net.key):
+        return None
+    return guest_net.key
+
+
+def find_unblocked_address(node: Facts, endpoint_host: str) -> str:
+    """Return a public IPv4 address of a hub that its own exit has yet to block, or "" if there is none.
+
+    A guest must not reach its hub's public addresses through the exit. Behind NAT, those are the router's, and can
+    change at any time. `endpoint_host` is where the guests' devices connect to.
+    """
+    if node.guest_interface is None or not any(guest.has_exit for guest in node.guests):
+        return ""
+
+    hosts = [endpoint_host]
+    if node.running and node.running.advertised_address:
+        hosts.append(str(node.running.advertised_address))
+    for host in hosts:
+        with suppress(ValueError):  # an exit carries no IPv6, and a DNS name may resolve differently on the node
+            address = IPv4Address(host)
+            if not is_private(address) and address not in node.guest_interface.outer_addresses:
+                return host
+    return ""
 
 
 def find_heir(inventory: Inventory, node: Facts) -> str:

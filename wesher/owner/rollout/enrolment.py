@@ -21,10 +21,9 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.changes.exits import list_exit_nodes
-from wesher.owner.changes.hubs import list_drift
-from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.changes.desired import list_drift, list_exit_nodes
 from wesher.owner.changes.plan import Scope
+from wesher.owner.changes.settings import SettingsChange
 from wesher.owner.fleet import census
 from wesher.owner.fleet.gateways import describe_implied_gains
 from wesher.owner.local.project import Project, list_logins, write_logins
@@ -204,7 +203,7 @@ class Enrolment:
         Raises CommandError if the user declines.
         """
         defaults = Settings()
-        updates = {name: NodeChange.between(defaults, self.file.select(name)) for name in new_hosts}
+        updates = {name: SettingsChange.between(defaults, self.file.select(name)) for name in new_hosts}
         if not any(update.changes for update in updates.values()):
             return False
 

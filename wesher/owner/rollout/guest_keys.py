@@ -8,16 +8,19 @@ encrypted for that node's key. Without it, the node waits, because a new key wou
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Facts, GetGuestKey, GuestKey
+from wesher.common.rpc.protocol import Done, EraseGuestKey, Facts, GetGuestKey, GuestKey
+from wesher.common.rpc.sealing import seal
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
+from wesher.owner.changes.plan import Plan
+from wesher.owner.fleet.guests import find_heir, find_missing_key
 from wesher.owner.local.key_copies import KeyCopies, derive_public_key
-from wesher.owner.remote.session import Session
+from wesher.owner.remote.session import Session, read_roots_facts
 from wesher.owner.remote.ssh import HostError
 
 
@@ -73,6 +76,40 @@ class GuestKeys:
 
         asked = abbreviate_list(holders) or "no node"
         raise CommandError(f"{asked} has not handed over the key that the devices know")
+
+    def seal_for_hubs(self, plan: Plan) -> Plan:
+        """Return the plan with the private guest-keys that its hubs lack, each encrypted for its hub. Opening our copy
+        of one may take the user's passphrase. A hub whose key we can't get is left waiting."""
+        changes = dict(plan.changes)
+        for name, change in plan.changes.items():
+            key = change.key
+            if key is None or key.recipient is None:
+                continue
+            try:
+                private_key = self.obtain(key.public_key, plan.fleet.facts if key.may_fetch else {})
+                key = replace(key, sealed=seal(private_key, key.recipient))
+            except CommandError as error:
+                key = replace(key, recipient=None, obstacle=str(error))
+            changes[name] = replace(change, key=key)
+        return replace(plan, changes=changes)
+
+    def erase_inherited(self, plan: Plan) -> None:
+        """Have each former hub erase its guest-key, if the file gives that to another node, its *heir*, and we see it
+        on the heir's interface. A node that fails is set aside in the session."""
+        session = self.session
+        inventory = plan.file.inventory
+        heirs = {}
+        for name, change in plan.changes.items():
+            if change.changes_hub and change.wanted.hub.net is None:
+                heirs[name] = find_heir(inventory, plan.fleet.facts[name])
+        fresh_facts, _ = session.try_each(read_roots_facts, set(heirs.values()).intersection(session.working))
+
+        erasures = {}
+        for name, heir in heirs.items():
+            key = plan.changes[name].present.hub.key
+            if key and heir in fresh_facts and find_missing_key(inventory, fresh_facts[heir]) is None:
+                erasures[name] = EraseGuestKey(public_key=key)
+        session.each("erasing the guests' key", lambda host: host.ask(erasures[host.name], Done), erasures)
 
     def keep_copies(self, inventory: Inventory, facts: Mapping[str, Facts]) -> None:
         """Save a copy of each guest-key that this computer has no copy of yet.

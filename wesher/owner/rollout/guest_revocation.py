@@ -23,8 +23,8 @@ from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Done, Facts, Guest, RetireGuests
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.changes.closing import leave_out_guests
-from wesher.owner.changes.lockout import LockoutGuard
+from wesher.owner.changes.desired import leave_out_guests
+from wesher.owner.changes.lockout import LockoutCheck
 from wesher.owner.fleet import census
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.guest_history import UnconfirmedRevocation
@@ -34,7 +34,8 @@ from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project
 from wesher.owner.remote.session import Session, check_mesh
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
-from wesher.owner.rollout.closing import Closing, describe_outcome
+from wesher.owner.rollout.fallback import Fallback
+from wesher.owner.rollout.sending import Sender
 from wesher.owner.survey.confirmations import Confirmations
 from wesher.owner.survey.survey import add_paths
 
@@ -227,17 +228,18 @@ class GuestRevocation:
         user has named in --cut-off (`cut_off`).
         """
         session = self.session
-        # The fleet is only for the guard. We start from each node's saved settings, so the file needs no sections.
+        # The fleet is only for that check. We start from each node's saved settings, so the file needs no sections.
         fleet = Fleet(file=MeshFile(self.inventory, sections=()), now=clock.wall(), facts=self.facts)
-        guard = LockoutGuard(add_paths(session, fleet), cut_off)  # it needs the addresses that our logins run between
+        lockout_check = LockoutCheck(add_paths(session, fleet), cut_off)
         names = self.list_names()
-        closing = Closing(session, guard, lambda node: leave_out_guests(node.saved_settings, names, addresses))
-        closing.plan(self.facts.values())
-        closed = closing.carry_out()
+        sender = Sender(session)
+        fallback = Fallback(sender, lockout_check, lambda node: leave_out_guests(node.saved_settings, names, addresses))
+        fallback.plan(self.facts.values())
+        fallback.carry_out()
 
         # A node without access rules lets everyone in, so we can't claim that it has taken access away.
-        closed_with_rules = [name for name in closed if closing.changes[name].after.is_filtering]
-        terminal.say(*describe_outcome(closed_with_rules, closing.still_open_nodes).splitlines())
+        sender.narrowed = [name for name in sender.narrowed if fallback.changes[name].after.is_filtering]
+        terminal.say(*sender.describe_outcome().splitlines())
 
 
 def require_cut_off(unconfirmed: Sequence[ServedGuest]) -> None:

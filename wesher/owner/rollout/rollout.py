@@ -2,14 +2,12 @@
 
     prepare         log in, and make the plan
     confirm         show it, and ask
-    carry_out       take the steps of changes/steps.py
-    require_match   check that the nodes now match the file
+    carry_out       send the rounds of changes/rounds.py, and check the result
+    require_match   check that nothing else differs from the file
 
-If the plan has an obstacle, or a node fails on the way, the rollout falls back on only taking access away (closing.py),
-and fails afterwards. That fallback is called *closing*, and its counterpart for the guests is the *withdrawal*, with
-which every rollout begins.
-
-A rollout *may fall back* in this way unless its command rules that out, as `guest add` does.
+If the plan has an obstacle, or a node fails on the way, the rollout falls back on each node's interim configuration,
+which only takes access away, and fails afterwards. It *may fall back* unless its command rules that out, as `guest add`
+does.
 
 The *chosen* nodes are the selected ones that have a login. An *exit* is a hub that carries its guests' Internet
 traffic, and has a filter that limits what they reach at the nodes' public addresses.
@@ -19,26 +17,30 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
+from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.node_config.config import read_config
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.changes import steps
+from wesher.owner.changes.desired import has_hub_drift
+from wesher.owner.changes.lockout import LockoutCheck
 from wesher.owner.changes.plan import Plan, Scope
+from wesher.owner.changes.rounds import Round
 from wesher.owner.fleet.census import describe_unlisted
 from wesher.owner.fleet.drift import predict_settings
-from wesher.owner.fleet.guests import list_in_file
+from wesher.owner.fleet.guests import find_expiry_problem, list_deleted, list_in_file
 from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote.session import Session
-from wesher.owner.rollout.closing import Closing, describe_outcome
+from wesher.owner.rollout.fallback import Fallback
 from wesher.owner.rollout.guest_keys import GuestKeys
-from wesher.owner.rollout.guests import Hubs, finish_exits, record_guests, send_step
 from wesher.owner.rollout.opening import confirm_opening, confirm_opening_to_guests
+from wesher.owner.rollout.sending import Sender
 from wesher.owner.rollout.trials import Trials
 from wesher.owner.survey.review import make_plan
 from wesher.owner.survey.survey import read_all_facts
@@ -47,18 +49,10 @@ from wesher.owner.views.effects import describe_changes
 from wesher.owner.views.members import describe_members, require_in_force
 
 
-class _Withdrawal(NamedTuple):
-    """The nodes that have taken something away from guests, and those on which a guest keeps what it should lose."""
-
-    done: Sequence[str]
-    unfinished: Sequence[str]
-
-
 class Rollout:
     """Brings the selected nodes into line with a mesh file. `prepare` and `prepare_edit` create one.
 
     keys        the private guest-keys, for the hubs that lack theirs
-    obstacles   the errors that forbid any change but taking access away
     applied     the nodes that have got their new settings so far, and haven't rolled back
     facts       what each node has last said about itself
     """
@@ -68,7 +62,7 @@ class Rollout:
         self.selection = selection
         self.plan = plan
         self.keys = keys
-        self.obstacles = [finding.text for finding in plan.obstacles]
+        self._sender = Sender(session)
         self.applied: list[str] = []
         self.facts: Mapping[str, Facts] = plan.fleet.facts
 
@@ -100,21 +94,18 @@ class Rollout:
             terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
 
         plan = make_plan(project, session, file, selection, reached, scope, known_facts=known_facts)
-        rollout = cls(session, selection, plan, GuestKeys(session, KeyCopies.find(project.key, file.inventory)))
         # `make_plan` has had each node review its change, and has added those that object to `session.failures`.
         if failed := [name for name in reached if name in session.failures]:
-            rollout.obstacles.append(f"the file cannot be applied, because of the error on {abbreviate_list(failed)}")
-        # `waiting` are the hubs that can't get their guest-key. A rollout that may fall back goes ahead regardless,
-        # and reports them at the end.
-        if not scope.may_fall_back:
-            rollout.obstacles += plan_view.describe_waiting(plan.waiting)
+            plan = plan.with_obstacles(f"the file cannot be applied, because of the error on {abbreviate_list(failed)}")
+        if not scope.may_fall_back:  # otherwise we go ahead without the hubs that wait for a key, and fail at the end
+            plan = plan.with_obstacles(*plan_view.describe_waiting(plan))
 
         if scope.edited_guests:
             _refuse_to_cut_off_others(plan)
         if plan.fleet.unlisted:  # members for which the file has neither a login nor `ssh = false`
             terminal.warn(describe_unlisted(plan.fleet.unlisted))
         terminal.show_remarks()
-        return rollout
+        return cls(session, selection, plan, GuestKeys(session, KeyCopies.find(project.key, file.inventory)))
 
     @classmethod
     def prepare_edit(
@@ -161,27 +152,31 @@ class Rollout:
         `may_open` are the nodes named in --open, and `yes` is --yes. Pass `is_agreed` if the user has already confirmed
         the change in an earlier question.
 
-        Raises CommandError if the user declines, or if there are `obstacles`. In the second case, we may first offer
+        Raises CommandError if the user declines, or if there are obstacles. In the second case, we may first offer
         to apply just the parts of the file that take access away.
         """
         plan = self.plan
         # The `opened` nodes lose their access rules, so every peer can reach all their ports. Other nodes may become
         # just as open to guests. `settable` are the nodes whose settings differ from the file and can be changed.
-        opened = [name for name in plan.settable if plan.nodes[name].turns_filtering_off]
-        opened_to_guests = [name for name, node in plan.nodes.items() if node.opens_to_guests and name not in opened]
+        opened = [name for name in plan.settable if plan.reviews[name].change.turns_filtering_off]
+        opened_to_guests = [
+            name for name, review in plan.reviews.items() if review.change.opens_to_guests and name not in opened
+        ]
 
         # Leaving every port open takes a separate consent: --open, or the answer to a question of its own.
         unconfirmed = [name for name in (*opened, *opened_to_guests) if name not in may_open]
         if opened and plan.scope.edited_guests:  # a command about guests must not do that as a side effect
-            self.obstacles.append(f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan")
+            obstacle = f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan"
+            self.plan = plan.with_obstacles(obstacle)
         elif unconfirmed and (yes or not terminal.has_terminal()):  # we can't ask, and --yes isn't enough
             terminal.say(*plan_view.describe_plan(plan))
             effect = "turn off the filtering of" if unconfirmed[0] in opened else "let guests reach every port of"
             options = " ".join(f"--open {name}" for name in unconfirmed)
-            self.obstacles.append(f"this would {effect} {', '.join(unconfirmed)}; if you want that, pass {options}")
+            obstacle = f"this would {effect} {', '.join(unconfirmed)}; if you want that, pass {options}"
+            self.plan = plan.with_obstacles(obstacle)
 
-        if self.obstacles:
-            self._offer_fallback_and_raise(CommandError(self.obstacles[0]), yes=yes)
+        if self.plan.obstacles:
+            self._offer_fallback_and_raise(CommandError(self.plan.obstacles[0].text), yes=yes)
 
         if plan.changing and not is_agreed:
             question = f"Apply this to {abbreviate_list(plan.changing)}?"
@@ -196,37 +191,43 @@ class Rollout:
         Raises CommandError if the change has to stop.
         """
         session = self.session
-        plan = self.plan
-        hubs = Hubs(session, plan)
-        hubs.obtain_keys(self.keys)  # the guest-keys that hubs lack, which may take the user's passphrase
-        record_guests(session, plan)  # so that the nodes remember the file's guests even if this run is interrupted
+        sender = self._sender
+        plan = self.plan = self.keys.seal_for_hubs(self.plan)  # this may take the user's passphrase
+        hubs = [name for name, change in plan.changes.items() if change.changes_hub]
+        exits = [name for name, change in plan.changes.items() if change.changes_exit]
+        sender.record_guests(plan)
 
         # First, the guests lose the rights that the file no longer gives them.
-        withdrawal = self._withdraw_guest_rights()
+        self._withdraw()
 
         # Second, the nodes get their new settings. If that fails, we may still apply the part that takes access away.
         try:
-            # Stop if the first step has failed on a hub or an exit.
-            session.require(plan.hubs, "a guest may still have its tunnel")
-            session.require(plan.exits, "an exit may still let too much through")
-            hubs.prepare()  # start or stop the guests' interfaces whose routes are about to change
+            session.require(hubs, "a guest may still have its tunnel")
+            session.require(exits, "an exit may still let too much through")
+            sender.send_round(plan, Round.PREPARE)
             Trials(session, plan, opened, self.applied).run()
         except CommandError as error:
             if plan.scope.may_fall_back:
-                self._close_and_raise(error, self._plan_closing(), withdrawal)
+                self._fall_back_and_raise(error, self._plan_fallback())
             raise
 
         # Third, the guests gain their new rights.
-        hubs.admit()
-        finish_exits(session, plan.exits)
+        sender.send_round(plan, Round.ADMIT_GUESTS)
+        self.keys.erase_inherited(plan)
+        sender.send_round(plan, Round.ADMIT_EXIT)
 
-        # Last, read the changed nodes again, to check that the hubs and exits really match the file.
+        # Last, read the changed nodes again, and see that they have what they were sent. `require_match` does that for
+        # the settings.
         self.facts = {**self.facts, **read_all_facts(session, plan.file.inventory, plan.changing)}
-        hubs.require_done(self.facts)
-        session.require(plan.exits, "the exits could not be checked")
-        for hub, change in plan.exits.items():
-            if self.facts[hub].exit_filter != change.wanted:
-                raise CommandError(f"the exit of {hub} still differs from the file; see: wesher-owner plan")
+        session.require(hubs, "the guests could not be checked")
+        if waiting := plan_view.describe_waiting(plan):
+            raise CommandError(f"the rest is applied, but {waiting[0]}")
+        session.require(exits, "the exits could not be checked")
+        for name, change in plan.changes.items():
+            if change.changes_hub and has_hub_drift(plan.file, self.facts[name], clock.wall()):
+                raise CommandError(f"the guests of {name} still differ from the file; see: wesher-owner plan")
+            if change.changes_exit and read_config(self.facts[name]).exit_filter != change.wanted.exit_filter:
+                raise CommandError(f"the exit of {name} still differs from the file; see: wesher-owner plan")
 
     def show_members(self, *, on_stderr: bool) -> None:
         """Show how the members without a login compare with the file."""
@@ -237,7 +238,7 @@ class Rollout:
         """Warn of any remaining differences, and raise CommandError unless the chosen nodes now match the file."""
         plan = self.plan
         checked = [name for name in self.selection.chosen if name in self.facts and name not in self.session.failures]
-        not_yet_applied = plan.nodes.keys() - self.applied
+        not_yet_applied = plan.reviews.keys() - self.applied
         # A node deviates if it differs from the file in a way that `apply` can't fix, as with a guest added by hand.
         deviating = plan_view.warn_of_deviations(plan, {name: self.facts[name] for name in checked}, not_yet_applied)
 
@@ -250,21 +251,18 @@ class Rollout:
             raise CommandError(f"recreate the containers of {abbreviate_list(plan.containers)}, as shown above")
         require_in_force(plan.fleet.members)  # the members without a login must match the file too
 
-    def _withdraw_guest_rights(self) -> _Withdrawal:
-        """Have the hubs and exit nodes take from the guests whatever the file doesn't give them, and return where that
-        is done and where it isn't. A guest that carries one of our logins keeps its rights for now."""
+    def _withdraw(self) -> None:
+        """Have the hubs and exit nodes take from the guests whatever the file doesn't give them."""
         plan = self.plan
-        done: list[str] = []
-        # `spared` is what a hub or an exit leaves open for the sake of our logins. A hub with an `expiry_problem` can't
-        # be relied on to cut off its guests when they expire.
-        unfinished = [name for name, hub in plan.hubs.items() if plan.spared[name] or hub.expiry_problem]
-        unfinished += [name for name, change in plan.exits.items() if change.spared]
+        for name, change in plan.changes.items():
+            # A hub with an expiry problem can't be relied on to cut off its guests when they expire.
+            is_unreliable = change.changes_hub and find_expiry_problem(plan.file.inventory, plan.fleet.facts[name])
+            if change.spared.guests or change.spared.public_addresses or is_unreliable:
+                self._sender.still_open.append(name)
 
-        for step in (steps.withdraw_guests(plan), steps.restrict_exits(plan.exits)):
-            succeeded = send_step(self.session, step)
-            done += succeeded
-            unfinished += [name for name in step.requests if name not in succeeded]
-        return _Withdrawal(done, unfinished)
+        for step in Round:
+            if step.only_narrows:
+                self._sender.send_round(plan, step)
 
     def _offer_fallback_and_raise(self, error: CommandError, *, yes: bool) -> NoReturn:
         """Offer to apply just the parts of the file that take access away, if this rollout may fall back.
@@ -276,52 +274,46 @@ class Rollout:
             error.add_note("Nothing was changed.")
             raise error
 
-        closing = self._plan_closing()
-        guest_table = plan_view.describe_withdrawal(plan)
-        exit_table = plan_view.describe_closing_exits(plan.exits)
-        if closing.changes or guest_table.rows or exit_table.rows:
-            settings = describe_changes(closing.changes, plan.file, plan.fleet.names)
+        fallback = self._plan_fallback()
+        tables = plan_view.describe_narrowing(plan)
+        if fallback.changes or any(table.rows for table in tables):
+            settings = describe_changes(fallback.changes, plan.file, plan.fleet.names)
             preface = "The whole file cannot be applied, for the reason given at the end, but this takes access away:"
             try:
-                terminal.confirm(
-                    "Do only this?", preface, *settings, guest_table, exit_table, is_given=yes, no="nothing was changed"
-                )
+                terminal.confirm("Do only this?", preface, *settings, *tables, is_given=yes, no="nothing was changed")
             except CommandError as refusal:
                 error.add_note(str(refusal))
                 raise error from None
         else:
             error.add_note("Nothing was changed.")
 
-        # Go on even with nothing to take away, because `_close_and_raise` also reports which nodes may allow too much.
-        withdrawal = self._withdraw_guest_rights()
-        self._close_and_raise(error, closing, withdrawal)
+        # Go on even with nothing to take away, because the error's note also says which nodes may allow too much.
+        self._withdraw()
+        self._fall_back_and_raise(error, fallback)
 
-    def _plan_closing(self) -> Closing:
-        """Plan the fallback, which only takes access away, for the chosen nodes that haven't got their new settings."""
-        predict_wanted_settings = partial(predict_settings, self.plan.file)  # takes a node's facts
-        closing = Closing(self.session, self.plan.guard, predict_wanted_settings)  # the guard protects our logins
+    def _plan_fallback(self) -> Fallback:
+        """Plan the interim settings of the chosen nodes that haven't got their new ones."""
+        plan = self.plan
+        lockout_check = LockoutCheck(plan.fleet, plan.scope.cut_off)
+        fallback = Fallback(self._sender, lockout_check, partial(predict_settings, plan.file))
         pending = [name for name in self.selection.chosen if name in self.facts and name not in self.applied]
-        closing.plan(self.facts[name] for name in pending)
-        return closing
+        fallback.plan(self.facts[name] for name in pending)
+        return fallback
 
-    def _close_and_raise(self, error: CommandError, closing: Closing, withdrawal: _Withdrawal) -> NoReturn:
-        """Finish a rollout that has failed: take access away on the nodes as `closing` has planned, and raise the
-        `error` with a note of where that has worked and where something may still be open.
-
-        The guests have lost their rights already, and `withdrawal` says where that has worked.
-        """
-        closed = [*withdrawal.done, *closing.carry_out()]
+    def _fall_back_and_raise(self, error: CommandError, fallback: Fallback) -> NoReturn:
+        """Finish a rollout that has failed, and whose guests have lost their rights already: carry out the `fallback`,
+        and raise the `error` with a note of where access has been taken away, and where some may still be open."""
+        fallback.carry_out()
 
         # We can't change a node that hasn't answered, or a member without a login, so either may still allow too much.
-        silent_nodes = [name for name in self.selection.chosen if name not in self.facts]
+        self._sender.still_open += [name for name in self.selection.chosen if name not in self.facts]
         # A member fails if it differs from the file, or is online but hasn't answered.
         failing_members = [state.label for state in self.plan.fleet.members if state.is_failure]
         if failing_members:
             self.show_members(on_stderr=True)
+        self._sender.still_open += failing_members
 
-        maybe_open = dict.fromkeys((*withdrawal.unfinished, *closing.still_open_nodes, *silent_nodes, *failing_members))
-        fully_closed = [name for name in dict.fromkeys(closed) if name not in maybe_open]
-        error.add_note(describe_outcome(fully_closed, list(maybe_open)))
+        error.add_note(self._sender.describe_outcome())
         raise error
 
 
@@ -334,8 +326,10 @@ def select_affected(inventory: Inventory, is_affected: Callable[[str], bool]) ->
 def _refuse_to_cut_off_others(plan: Plan) -> None:
     """Raise CommandError if a command that edits some guests would also cut off another guest, only because this copy
     of the file lacks it. A colleague may have just added that one."""
-    for node, hub in plan.hubs.items():
-        for guest in hub.missing:  # the hub serves these, but the file lacks their keys
+    for node, change in plan.changes.items():
+        if not change.changes_hub:
+            continue
+        for guest in list_deleted(plan.file.inventory, change.present.hub):
             # Two kinds may go: a revoked guest, and the never used key that an interrupted `guest add` has left behind.
             is_leftover = guest.name.raw in plan.scope.edited_guests and guest.last_handshake_s is None
             if not is_leftover and guest.public_key not in plan.fleet.guest_history.revoked_keys:

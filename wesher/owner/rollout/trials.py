@@ -15,7 +15,7 @@ from wesher.common.rpc.protocol import Done
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.plan import Plan
-from wesher.owner.changes.steps import configure_node
+from wesher.owner.changes.rounds import Round
 from wesher.owner.changes.turns import TURN_SIZES, choose_turn, list_redundant_groups
 from wesher.owner.fleet.guests import drop_guest_nets
 from wesher.owner.remote.session import Session
@@ -37,17 +37,18 @@ class Trials:
 
     def run(self) -> None:
         """Change the nodes. Raises CommandError as soon as one has failed, or a turn has broken a tunnel."""
-        if immediate := self.plan.immediate:
-            self._send_settings(immediate, "applying its new settings")
+        restarting = [name for name in self.plan.settable if self.plan.reviews[name].method.restarts]
+        if immediate := [name for name in self.plan.settable if not self.plan.reviews[name].method.restarts]:
+            self._send_settings(immediate, Round.CONFIGURE.value)
             self.session.require(immediate, "apply has stopped")
-        if self.plan.restarting:
-            self._take_turns()
+        if restarting:
+            self._take_turns(restarting)
 
-    def _take_turns(self) -> None:
+    def _take_turns(self, restarting: Sequence[str]) -> None:
         session = self.session
         watch = TunnelWatch.begin(session, session.working)
-        local = [name for name in self.plan.restarting if session.hosts[name].login.is_local]
-        remote = [name for name in self.plan.restarting if name not in local]
+        local = [name for name in restarting if session.hosts[name].login.is_local]
+        remote = [name for name in restarting if name not in local]
 
         # The gateways of new subnets go first, and then the hubs (`_rank`). Nodes of equal rank form a stage, and no
         # node may be changed ahead of an earlier stage. Of nodes that stand in for each other, such as the relays, one
@@ -72,7 +73,7 @@ class Trials:
         Gateways go first, because a node rolls back if it accepts a subnet that nobody advertises.
         """
         inventory = self.plan.file.inventory
-        new_subnets = drop_guest_nets(self.plan.nodes[name].added_subnets, inventory)
+        new_subnets = drop_guest_nets(self.plan.reviews[name].change.added_subnets, inventory)
         return not new_subnets, name not in inventory.guest_nets  # False sorts first
 
     def _take_turn(self, turn: Sequence[str], watch: TunnelWatch) -> None:
@@ -110,7 +111,7 @@ class Trials:
         """
 
         def change(host: Host) -> Done:
-            request = configure_node(self.plan, host.name, may_open=host.name in self.may_open)
+            request = self.plan.reviews[host.name].make_request(may_open=host.name in self.may_open)
             return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
         # A lasting `wesher rpc` has its file descriptors already. Other hosts need more while they work.

@@ -10,7 +10,6 @@ from privhelper.bounds import Address
 from wesher.common.connections.entries import MAX_CLOCK_ERROR_S, Excerpt, Gap, GetRuleUses, RuleUses, SearchRecord
 from wesher.common.host import clock
 from wesher.common.mesh_file.parser import MeshFile
-from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.rpc.protocol import Facts
 from wesher.owner.fleet import census
 from wesher.owner.fleet.connections import (
@@ -121,10 +120,9 @@ def add_rule_uses(session: Session, fleet: Fleet) -> Fleet:
     uses, _ = session.try_each(lambda host: host.ask(GetRuleUses(), RuleUses, TEST_TIMEOUT_S), filtering)
 
     def ask_about_exit(host: Host) -> Excerpt:
-        exit_filter = fleet.facts[host.name].exit_filter or ExitFilter()
-        addresses = tuple(exit_filter.describe_addresses())
+        addresses = tuple(fleet.configs[host.name].exit_filter.describe_addresses())
         return host.ask(SearchRecord(since=0, destinations=addresses), Excerpt, TEST_TIMEOUT_S)
 
-    hubs = [name for name, node in fleet.facts.items() if node.exit_filter and node.exit_filter.entries]
+    hubs = [name for name, config in fleet.configs.items() if config.exit_filter.entries]
     excerpts, _ = session.try_each(ask_about_exit, [hub for hub in hubs if hub not in session.failures])
     return replace(fleet, rule_uses=add_exit_use(fleet, uses, excerpts))

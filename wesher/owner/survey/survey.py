@@ -15,7 +15,7 @@ from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory, matches, overlaps
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts, GetHealth, Health
-from wesher.owner.changes.exits import list_exit_nodes
+from wesher.owner.changes.desired import list_exit_nodes
 from wesher.owner.fleet import census
 from wesher.owner.fleet.endpoints import report_missing_hub
 from wesher.owner.fleet.fleet import Fleet, OwnRecords

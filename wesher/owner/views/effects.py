@@ -25,7 +25,7 @@ from wesher.common.policy.grants import FromGuest, Grant, Target
 from wesher.common.policy.policy import Policy
 from wesher.common.wording.text import Colour, Span, abbreviate_list, shorten
 from wesher.owner import terminal
-from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.changes.settings import SettingsChange
 from wesher.owner.fleet.gateways import Residents
 from wesher.owner.fleet.guest_routes import list_reach
 from wesher.owner.fleet.guests import drop_guest_nets
@@ -68,7 +68,7 @@ class EffectWording:
         self._groups = GroupNames(file.inventory)
         self._effects_cache: dict[tuple[Policy, Policy], list[str]] = {}  # many nodes have the same change
 
-    def list_effects(self, node: str, change: NodeChange) -> list[str]:
+    def list_effects(self, node: str, change: SettingsChange) -> list[str]:
         """Return a line for each thing that the change opens or closes. An indented one goes with the line before."""
         policies = change.before, change.after
         if policies not in self._effects_cache:
@@ -87,7 +87,7 @@ class EffectWording:
                 effects.append(f"opens port {new_port} to every node, because no rule applies to wesher's own ports")
         return effects
 
-    def to_json(self, node: str, change: NodeChange) -> dict[str, object]:
+    def to_json(self, node: str, change: SettingsChange) -> dict[str, object]:
         """Return a node's change for --json: each setting's old and new value, the effects in words, and a flag for
         each of the two cases that open every port."""
         return {
@@ -97,7 +97,7 @@ class EffectWording:
             "opens_to_guests": change.opens_to_guests,
         }
 
-    def _describe_rules(self, change: NodeChange) -> Iterator[str]:
+    def _describe_rules(self, change: SettingsChange) -> Iterator[str]:
         """Yield what the new access rules open to other nodes, and what they close."""
         before = change.before
         after = change.after
@@ -148,7 +148,7 @@ class EffectWording:
                 names.append(name)
         return names
 
-    def _describe_guests(self, change: NodeChange) -> Iterator[str]:
+    def _describe_guests(self, change: SettingsChange) -> Iterator[str]:
         """Yield what the change opens to guests, and which guests the node no longer admits.
 
         A rule for a subnet only takes effect if the guest's hub has a route there, and otherwise gets a "would open".
@@ -183,7 +183,7 @@ class EffectWording:
         elif dropped_names:
             yield f"has no rules, so it is up to the serving node to keep out {dropped_names}"
 
-    def _describe_added_subnets(self, change: NodeChange) -> Iterator[str]:
+    def _describe_added_subnets(self, change: SettingsChange) -> Iterator[str]:
         """Yield each subnet that the node starts to advertise, followed by the rules that open it."""
         for subnet in drop_guest_nets(change.added_subnets, self._inventory):
             grants = change.after.restrict_to(subnet).grants
@@ -194,7 +194,7 @@ class EffectWording:
             for grant in grants:
                 yield f"  {self._describe_grant(grant, 'to')}"
 
-    def _describe_residents(self, gateway: str, change: NodeChange) -> Iterator[str]:
+    def _describe_residents(self, gateway: str, change: SettingsChange) -> Iterator[str]:
         """Yield what the change opens on each node that has an address in one of the gateway's subnets."""
         if self._residents is None:
             return
@@ -216,7 +216,7 @@ class EffectWording:
                         opening = f"{target.ports.describe()} of the node {name} to {self._groups.describe(names)}"
                         yield f"thereby opens {opening}, at its address {address}"
 
-    def _list_kept_subnets(self, change: NodeChange) -> list[Network]:
+    def _list_kept_subnets(self, change: SettingsChange) -> list[Network]:
         """Return the subnets that the node advertises both before and after the change."""
         kept_subnets = [subnet for subnet in change.after.subnets if subnet in change.before.subnets]
         return drop_guest_nets(kept_subnets, self._inventory)
@@ -246,7 +246,7 @@ class EffectWording:
         return f"{grant.target} {preposition} {', '.join(sources)}"
 
 
-def _describe_names(change: NodeChange) -> Iterator[str]:
+def _describe_names(change: SettingsChange) -> Iterator[str]:
     """Yield the aliases and split domains that start or stop having an effect on the node and its guests."""
     before = dict.fromkeys(list_effective(change.old))
     after = dict.fromkeys(list_effective(change.new))
@@ -276,7 +276,9 @@ def _mention_subnets(subnets: Sequence[Network]) -> str:
     return f", also in {', '.join(map(str, subnets))}" if subnets else ""
 
 
-def describe_changes(changes: Mapping[str, NodeChange], file: MeshFile, names: Collection[str]) -> list[terminal.Shown]:
+def describe_changes(
+    changes: Mapping[str, SettingsChange], file: MeshFile, names: Collection[str]
+) -> list[terminal.Shown]:
     """Return a table of what the nodes' changes open and close, followed by a table of the settings that change.
 
     `names` are those of the mesh's nodes, and the patterns of its tokens.
@@ -285,7 +287,7 @@ def describe_changes(changes: Mapping[str, NodeChange], file: MeshFile, names: C
 
 
 def describe_effects(
-    changes: Mapping[str, NodeChange], file: MeshFile, names: Collection[str], residents: Residents | None = None
+    changes: Mapping[str, SettingsChange], file: MeshFile, names: Collection[str], residents: Residents | None = None
 ) -> list[terminal.Shown]:
     """Return a table of what the changes open and close. Nodes share their rows if they have the same effects."""
     wording = EffectWording(file, names, residents)
@@ -304,7 +306,7 @@ def describe_effects(
     return [terminal.Table(("NODES", "EFFECT"), rows)]
 
 
-def describe_settings(changes: Mapping[str, NodeChange], inventory: Inventory) -> list[terminal.Shown]:
+def describe_settings(changes: Mapping[str, SettingsChange], inventory: Inventory) -> list[terminal.Shown]:
     """Return a table of the settings that change.
 
     Settings that the mesh file derives from its guests are only named in a line below the table, because

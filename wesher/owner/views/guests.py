@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
@@ -14,10 +15,15 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import format_expiry
 from wesher.common.config.patterns import PatternIndex
 from wesher.common.mesh_file.guests import GuestEntry, Tunnel
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import Colour, Span, abbreviate_list, format_duration
 from wesher.owner import terminal
-from wesher.owner.changes.hubs import HubChange
+from wesher.owner.changes.desired import desire_hub
+from wesher.owner.changes.plan import NodeChange
 from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.guests import list_unadopted
+from wesher.owner.views.changes import describe_hub_change
 
 GUEST_HEADINGS: Final = ("GUEST", "VIA", "ADDRESS", "HANDSHAKE", "FILE", "EXPIRES")
 
@@ -80,7 +86,12 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
     # Start with the guests that the hubs serve, and compare each with the file.
     reports = []
     for hub, facts in fleet.facts.items():
-        changing_names = {change.guest for change in HubChange.of(fleet.file, facts, fleet.now).list_changes()}
+        if not facts.guests:
+            continue
+        present = fleet.configs[hub]
+        wanted = replace(present, hub=desire_hub(fleet.file, facts, fleet.now))
+        change = NodeChange(name=hub, now=fleet.now, present=present, wanted=wanted)
+        changing_names = {line.guest for line in describe_hub_change(fleet.file, facts, change)}
         is_changing_for_all = "" in changing_names  # a change that names no guest concerns all of them
         for guest in facts.guests:
             if guest.public_key in revoked_keys:
@@ -165,29 +176,32 @@ def list_missing_copies(fleet: Fleet) -> Iterator[str]:
             )
 
 
-def describe_adoption(hub: HubChange) -> list[terminal.Shown]:
-    """Return how to bring the guests that were added on a hub by hand (`hub.unlisted`) into the mesh file: an
-    explanation, and the sections to paste."""
+def describe_adoption(inventory: Inventory, facts: Facts) -> list[terminal.Shown]:
+    """Return how to bring the guests that were added on a hub by hand into the mesh file: an explanation, and the
+    sections to paste."""
+    hub = facts.name.raw
+    guests = list_unadopted(inventory, facts)
     explanation = (
-        f"{hub.node} has guests that were added by hand, and so have all its rights: "
-        f"{abbreviate_list([guest.name for guest in hub.unlisted])}. Remove each with `wesher-owner revoke NAME`, or "
+        f"{hub} has guests that were added by hand, and so have all its rights: "
+        f"{abbreviate_list([guest.name for guest in guests])}. Remove each with `wesher-owner revoke NAME`, or "
         "adopt it by adding this to the file, along with rules that name it:"
     )
 
     lines = []
-    interface = hub.facts.guest_interface
-    if interface and hub.wanted.net != interface.net:  # the file doesn't have the network that these guests are in
+    interface = facts.guest_interface
+    guest_net = inventory.guest_nets.get(hub)
+    if interface and (guest_net is None or guest_net.net != interface.net):  # the file lacks these guests' network
         lines += [
             "",
-            f"# in the section [{hub.node}], with the HOST that the devices connect to",
+            f"# in the section [{hub}], with the HOST that the devices connect to",
             f'guest-net = "{interface.net}"',
             f'guest-endpoint = "HOST:{interface.port}"',
             f'guest-key = "{encode_key(interface.public_key)}"',
         ]
 
-    for guest in hub.unlisted:
+    for guest in guests:
         if guest.public_key and isinstance(guest.address, IPv4Address):
-            entry = GuestEntry((Tunnel(hub.node, guest.public_key, guest.address),), guest.has_names, guest.has_exit)
+            entry = GuestEntry((Tunnel(hub, guest.public_key, guest.address),), guest.has_names, guest.has_exit)
             # The node has supplied the name, which may not be valid in the file.
             name = re.sub(r"[^a-z0-9_.-]", "-", guest.name.raw.lower())[:32].lstrip(".-") or "guest"
             lines += ["", *tomlkit.dumps({name: entry.to_section()}).splitlines()]

@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Final
 
 from wesher.common.findings import Severity
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.method import Method
 from wesher.common.policy.policy import Policy
-from wesher.common.rpc.protocol import Facts
+from wesher.common.rpc.protocol import CutOffGuests, Facts
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.changes.exits import ExitChange
-from wesher.owner.changes.hubs import GuestChange, HubChange
-from wesher.owner.changes.plan import Plan
-from wesher.owner.changes.steps import list_leaving, make_restriction
+from wesher.owner.changes.desired import list_exit_nodes
+from wesher.owner.changes.plan import Plan, Review
+from wesher.owner.changes.rounds import Round, list_round_requests
 from wesher.owner.fleet.drift import find_deviations, list_setting_drift, predict_settings
 from wesher.owner.fleet.gateways import describe_implied, list_implied_on
+from wesher.owner.fleet.guests import list_deleted, list_unadopted
 from wesher.owner.views import firewalls
+from wesher.owner.views.changes import GuestChange, describe_exit_change, describe_hub_change
 from wesher.owner.views.effects import EffectWording, describe_effects, describe_settings
 from wesher.owner.views.guests import describe_adoption
 from wesher.owner.views.members import members_to_json
@@ -34,8 +34,8 @@ _METHODS: Final = {
 }
 
 
-def show_findings(plan: Plan) -> None:
-    """Show the plan's warnings, and how to move any guests that were added by hand into the mesh file.
+def show_findings(plan: Plan, chosen: Collection[str]) -> None:
+    """Show the plan's warnings, and how the mesh file can adopt guests that were added by hand on `chosen` nodes.
 
     Findings that forbid the change (`plan.obstacles`) are left to the caller, which raises them as errors.
     """
@@ -45,34 +45,34 @@ def show_findings(plan: Plan) -> None:
         elif finding.severity is Severity.WARNING:
             terminal.warn(finding.text)
 
-    for name in plan.requests:  # the nodes that the user has chosen
-        hub = HubChange.of(plan.file, plan.fleet.facts[name], plan.fleet.now)
-        if hub.unlisted:  # guests that were added on the node by hand, and aren't in the file
-            terminal.say(*describe_adoption(hub))
+    for name in chosen:
+        if list_unadopted(plan.file.inventory, plan.fleet.facts[name]):
+            terminal.say(*describe_adoption(plan.file.inventory, plan.fleet.facts[name]))
 
 
-def show_review(plan: Plan) -> None:
+def show_reviews(plan: Plan, reviews: Mapping[str, Review]) -> None:
     """Show what the nodes have said when they checked their parts of the plan: their warnings, and the ports that their
     own firewalls close.
 
     A node in containers can't change its own settings, so this also prints the variables with which to recreate it.
     """
-    for name, remarks in plan.remarks.items():
-        terminal.quote(name, remarks)
-    firewalls.quote_closed_ports(plan.file, {name: plan.fleet.facts[name] for name in plan.remarks})
+    for name, review in reviews.items():
+        terminal.quote(name, review.warnings)
+    firewalls.quote_closed_ports(plan.file, {name: plan.fleet.facts[name] for name in reviews})
 
     for name in plan.containers:
-        variables = " ".join(f"{change.option.env_var}={change.new}" for change in plan.nodes[name].changes)
+        variables = " ".join(f"{change.option.env_var}={change.new}" for change in reviews[name].change.changes)
         terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
 
 
 def describe_plan(plan: Plan) -> list[terminal.Shown]:
     """Return the plan's effects on access, then its guests and exits, its settings, and how the nodes take them."""
+    settings = {name: review.change for name, review in plan.reviews.items()}
     return terminal.join_paragraphs(
-        describe_effects(plan.nodes, plan.file, [*plan.fleet.names, *plan.fleet.tokens], plan.fleet.residents),
+        describe_effects(settings, plan.file, [*plan.fleet.names, *plan.fleet.tokens], plan.fleet.residents),
         _describe_guests(plan),
-        [make_guest_table(plan.exit_changes)],
-        describe_settings(plan.nodes, plan.file.inventory),
+        [make_guest_table(_list_exit_lines(plan))],
+        describe_settings(settings, plan.file.inventory),
         _describe_methods(plan),
         _describe_members_without_names(plan),
     )
@@ -81,7 +81,7 @@ def describe_plan(plan: Plan) -> list[terminal.Shown]:
 def _describe_methods(plan: Plan) -> Iterator[str]:
     """Yield a line for each way in which nodes take their settings, in the order of the rollout."""
     for text in dict.fromkeys(_METHODS.values()):
-        names = [name for name in plan.settable if _METHODS[plan.methods[name]] == text]
+        names = [name for name in plan.settable if _METHODS[plan.reviews[name].method] == text]
         if names:
             yield f"{text}: {abbreviate_list(names, 20)}"
 
@@ -89,8 +89,8 @@ def _describe_methods(plan: Plan) -> Iterator[str]:
 def _describe_members_without_names(plan: Plan) -> Iterator[str]:
     """Yield a reminder if names change, and the file has such names for members that `apply` can't reach."""
     new_values = set()
-    for node in plan.nodes.values():
-        for option, old, new in node.changes:
+    for review in plan.reviews.values():
+        for option, old, new in review.change.changes:
             if option.name in ("aliases", "split-dns") and new and new != old:
                 new_values.add((option.name, new))
 
@@ -110,6 +110,24 @@ def _describe_members_without_names(plan: Plan) -> Iterator[str]:
         )
 
 
+def _list_hub_lines(plan: Plan) -> list[GuestChange]:
+    known_keys = {guest.public_key for guest in plan.fleet.guest_history.known}
+    lines: list[GuestChange] = []
+    for name, change in plan.changes.items():
+        lines += describe_hub_change(plan.file, plan.fleet.facts[name], change, known_keys)
+    return lines
+
+
+def _list_exit_lines(plan: Plan, *, is_interim: bool = False) -> list[GuestChange]:
+    """Return the lines about the exit nodes' new filters or, if `is_interim`, only about what those close."""
+    lines = []
+    for name in list_exit_nodes(plan.file):
+        if change := plan.changes.get(name):
+            target = change.interim if is_interim else change.wanted
+            lines += describe_exit_change(plan.file, name, change.present, target.exit_filter)
+    return lines
+
+
 def make_guest_table(changes: Sequence[GuestChange]) -> terminal.Table:
     """Return a table of the changes. Guests of one node that have the same change share a row."""
     guests_by_change: dict[tuple[str, str], list[str]] = {}
@@ -123,15 +141,18 @@ def make_guest_table(changes: Sequence[GuestChange]) -> terminal.Table:
 def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
     """Yield a table of the changes on the hubs, and then what the user should know about them."""
     inventory = plan.file.inventory
-    yield make_guest_table(plan.guest_changes)
+    lines = _list_hub_lines(plan)
+    yield make_guest_table(lines)
 
     # A guest that is missing from the file is only cut off, which the user shouldn't mistake for a revocation.
     revoked_keys = plan.fleet.guest_history.revoked_keys
     cut_off = set()
-    for hub in plan.hubs.values():
+    for name, change in plan.changes.items():
+        if not change.changes_hub:
+            continue
         # One that has only lost its tunnel to this hub still has its section.
-        remaining_elsewhere = inventory.guests.keys() - inventory.list_guests_of(hub.node).keys()
-        for guest in hub.missing:
+        remaining_elsewhere = inventory.guests.keys() - inventory.list_guests_of(name).keys()
+        for guest in list_deleted(inventory, change.present.hub):
             if guest.public_key not in revoked_keys and guest.name.raw not in remaining_elsewhere:
                 cut_off.add(guest.name)
     if cut_off:
@@ -140,17 +161,16 @@ def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
             "run: wesher-owner revoke NAME"
         )
 
-    # `plan.waiting` are the hubs that need their guest-key, but can't get it now.
-    yield from describe_waiting(plan.waiting)
+    yield from describe_waiting(plan)
 
-    # `plan.recipients` are the hubs that are about to get their guest-key. If the key isn't new, devices know it
-    # already, and the hub takes them over from another machine. That machine may have been broken into.
-    for name in plan.recipients:
-        hub = plan.hubs[name]
-        replaces_key_in_use = bool(hub.staying)  # the hub keeps guests that know it by another key
-        is_made_by_this_command = hub.missing_key in plan.scope.new_keys
-        is_new_key = replaces_key_in_use or is_made_by_this_command
-        if not is_new_key:
+    # If a hub is about to get a guest-key that isn't new, devices know it already, and the hub takes them over from
+    # another machine. That machine may have been broken into.
+    for name, change in plan.changes.items():
+        if change.key is None or change.is_waiting:
+            continue
+        replaces_key_in_use = change.keeps_guests  # which know the hub by another key
+        is_made_by_this_command = change.key.public_key in plan.scope.new_keys
+        if not replaces_key_in_use and not is_made_by_this_command:
             yield (
                 f"The devices that know this key will connect to {name} once {inventory.guest_nets[name].endpoint} "
                 "points to it. If a machine that had the key was broken into, decline, and run: wesher-owner guest "
@@ -159,43 +179,41 @@ def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
 
     # Some changes need a new configuration on the device. One that names no guest affects all guests of its hub.
     # A guest that the command itself adds gets its first configuration, and so has none to edit.
-    affected = {change.guest or change.node for change in plan.guest_changes if change.needs_new_config}
+    affected = {line.guest or line.node for line in lines if line.needs_new_config}
     outdated = [name for name, entry in inventory.guests.items() if not affected.isdisjoint((name, *entry.hubs))]
     outdated = [name for name in outdated if name not in plan.scope.edited_guests]
     if outdated:
         yield f"Afterwards, the configuration on {abbreviate_list(outdated)} must be edited; {NEW_CONFIG_HINT}"
 
 
-def describe_waiting(waiting: Mapping[str, str]) -> list[str]:
-    """Return an error for each hub that lacks its guest-key and can't get it now. `waiting` has the reasons, by hub."""
-    return [f"{name} lacks the guest-key that the devices know, and {reason}" for name, reason in waiting.items()]
+def describe_waiting(plan: Plan) -> list[str]:
+    """Return an error for each hub that lacks its guest-key and can't get it now."""
+    errors = []
+    for name, change in plan.changes.items():
+        if change.key and change.key.obstacle:
+            errors.append(f"{name} lacks the guest-key that the devices know, and {change.key.obstacle}")
+    return errors
 
 
-def describe_withdrawal(plan: Plan) -> terminal.Table:
-    """Return a table of the access that the hubs would take away from their guests.
-
-    If the whole file can't be applied, the user is offered just this part. The `spared` guests are left as they are,
-    because this command's own logins run through them.
-    """
-    rows = []
-    for name, hub in plan.hubs.items():
-        if leaving := list_leaving(hub, plan.spared[name]):
-            rows.append((name, abbreviate_list([guest.name for guest in leaving], 20), "is cut off"))
-        if make_restriction(hub, plan.spared[name]):  # some guest stays, but with fewer rights
-            rows.append((name, "", "loses the subnets, names, exits and time that the file takes away"))
-    return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
-
-
-def describe_closing_exits(exits: Mapping[str, ExitChange]) -> terminal.Table:
-    """Return a table of what the exit nodes would close to their guests, without anything that they would open.
+def describe_narrowing(plan: Plan) -> list[terminal.Table]:
+    """Return a table of what the hubs would take away from their guests, and one of what the exits would close.
 
     If the whole file can't be applied, the user is offered just this part.
     """
-    changes = []
-    for change in exits.values():
-        if change.closing:  # the present filter plus the new restrictions, or None if there are none
-            changes += replace(change, wanted=change.closing).list_changes()
-    return make_guest_table(changes)
+    rows = []
+    for name, requests in list_round_requests(plan, Round.WITHDRAW_GUESTS).items():
+        for request in requests:
+            if isinstance(request, CutOffGuests):
+                leaving = [
+                    guest.name for guest in plan.changes[name].present.hub.guests if guest.public_key in request.keys
+                ]
+                rows.append((name, abbreviate_list(leaving, 20), "is cut off"))
+            else:
+                rows.append((name, "", "loses the subnets, names, exits and time that the file takes away"))
+    return [
+        terminal.Table(("NODE", "GUEST", "CHANGE"), rows),
+        make_guest_table(_list_exit_lines(plan, is_interim=True)),
+    ]
 
 
 def warn_of_deviations(plan: Plan, facts: Mapping[str, Facts], pending: Collection[str]) -> list[str]:
@@ -211,7 +229,7 @@ def warn_of_deviations(plan: Plan, facts: Mapping[str, Facts], pending: Collecti
             continue
 
         deviations = list(find_deviations(plan.file.inventory, name, node.running).values())
-        if HubChange.of(plan.file, node, plan.fleet.now).unlisted:
+        if list_unadopted(plan.file.inventory, node):
             deviations.append(f"{name} has guests that are not in the file")
         if node.guests_problem:  # the node's own words for why it can't report its guests
             terminal.quote(name, [node.guests_problem])
@@ -251,11 +269,11 @@ def plan_to_json(plan: Plan | None, errors: Mapping[str, object], applied: Colle
     members = []
     if plan is not None:
         wording = EffectWording(plan.file, [*plan.fleet.names, *plan.fleet.tokens], plan.fleet.residents)
-        for name, change in plan.nodes.items():
-            method = None if plan.digests[name] is None else plan.methods[name]  # a container has to be recreated
-            outcome = {"method": method, "warnings": plan.remarks[name], "applied": name in applied}
-            nodes.append({"name": name, **wording.to_json(name, change), **outcome})
-        guests = [change._asdict() for change in (*plan.guest_changes, *plan.exit_changes)]
+        for name, review in plan.reviews.items():
+            method = None if review.digest is None else review.method  # a container has to be recreated
+            outcome = {"method": method, "warnings": review.warnings, "applied": name in applied}
+            nodes.append({"name": name, **wording.to_json(name, review.change), **outcome})
+        guests = [line._asdict() for line in (*_list_hub_lines(plan), *_list_exit_lines(plan))]
         members = members_to_json(plan.fleet.members)
 
     error_texts = {name: str(error) for name, error in errors.items()}

@@ -17,8 +17,7 @@ from wesher.common.rpc.protocol import Member
 from wesher.common.wording.text import Colour, Span, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.conflicts import find_retired_key
-from wesher.owner.changes.exits import compare_exits
-from wesher.owner.changes.hubs import list_drift
+from wesher.owner.changes.desired import desire_exit_filters, list_drift
 from wesher.owner.fleet import census
 from wesher.owner.fleet.drift import find_deviations
 from wesher.owner.fleet.endpoints import Result, name_guests
@@ -86,7 +85,7 @@ def report_nodes(fleet: Fleet) -> list[NodeReport]:
         [(expected_owners, _)] = Counter(frozenset(node.owners) for node in fleet.running.values()).most_common(1)
 
     # An exit node filters its guests' traffic to the nodes' public addresses. An outdated filter counts as drift.
-    outdated_exits = {change.hub for change in compare_exits(fleet.file, fleet, fleet.chosen)}
+    outdated_exits = desire_exit_filters(fleet.file, fleet, fleet.chosen)
 
     reports = []
     for name in fleet.chosen:

@@ -19,6 +19,7 @@ from wesher.common.config.ports import Ports
 from wesher.common.findings import Finding, broken, ok, unknown
 from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.node_config.config import read_config
 from wesher.common.policy.grants import FromGuest, FromNode, Grant, Source, Target
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts, Guest, Member
@@ -35,8 +36,8 @@ from wesher.warden.options import Alias
 def find_served(tunnel: Tunnel, hub: Facts) -> Guest | None:
     """Return the hub's own record of the guest with this `tunnel` in the file, or None if the hub doesn't serve it for
     the file, with that key and address."""
-    for guest in hub.guests:
-        if guest.is_from_file and guest.public_key == tunnel.public_key and guest.address == tunnel.address:
+    for guest in read_config(hub).hub.guests:
+        if guest.public_key == tunnel.public_key and guest.address == tunnel.address:
             return guest
     return None
 

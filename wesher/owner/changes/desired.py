@@ -1,4 +1,5 @@
-"""Which of the nodes' public addresses an exit node should filter, and how that differs from what it does.
+"""What the mesh file wants each node to have. Wherever a node has that already, the result is what the node reports, so
+that two configurations are equal unless something has to be sent.
 
 An *exit node* is a hub through which guests reach the internet, including the other nodes' public addresses. Its
 *filter* applies those nodes' access rules there, so that a guest can't get around them. Each *entry* of the filter has
@@ -13,132 +14,115 @@ address, and a machine that has left the mesh may still trust the exit node.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import cache, cached_property
+from dataclasses import replace
+from functools import cache
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
 from privhelper.bounds import Address
-from wesher.common.config.options import NO_RULES
+from wesher.common.config.guests import select_guest_nets
+from wesher.common.config.options import NO_RULES, describe_value
 from wesher.common.config.patterns import NameIndex
-from wesher.common.config.ports import ALL_TRAFFIC
-from wesher.common.findings import Finding, warning
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.node_config.config import Hub, NodeConfig, list_exit_guests, read_config
+from wesher.common.node_config.narrowing import is_overdue
 from wesher.common.policy.exit_filter import ExitFilter, PublicAddress
 from wesher.common.policy.policy import Policy
 from wesher.common.ranges import intersect_ranges
+from wesher.common.rpc.protocol import Facts
 from wesher.common.wire.endpoint import is_private
-from wesher.common.wording.text import abbreviate_list
-from wesher.owner.changes.hubs import GuestChange
-from wesher.owner.fleet.drift import predict_settings
+from wesher.owner.fleet.drift import list_setting_drift, predict_settings
 from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.guests import find_expiry_problem, find_heir, find_unblocked_address, list_unadopted, select_hub
 
-_MAX_NAMED_ADDRESSES: Final = 50  # in one row of a plan
 _MAX_REPORTED_ADDRESSES: Final = 256  # of one node, which may be hostile
 
 
-@dataclass(frozen=True)
-class ExitChange:
-    """The filter of the exit node `hub` as it is, and as it should be.
+def desire(
+    file: MeshFile, fleet: Fleet, chosen: Collection[str], released: Collection[str] = (), only: Collection[str] = ()
+) -> dict[str, NodeConfig]:
+    """Return what the file wants for the `chosen` nodes that have answered, and for any other exit node whose filter is
+    out of date. `released` and `only` are as for `desire_exit_filters`."""
+    configs = {}
+    for name in chosen:
+        if facts := fleet.facts.get(name):
+            settings = predict_settings(file, facts)
+            configs[name] = replace(fleet.configs[name], settings=settings, hub=desire_hub(file, facts, fleet.now))
 
-    `guests` use the exit now, or are about to. The `spared` addresses are those of our own logins, which stay open
-    while the rest closes.
+    for name, exit_filter in desire_exit_filters(file, fleet, chosen, released, only).items():
+        configs[name] = replace(configs.get(name, fleet.configs[name]), exit_filter=exit_filter)
+    return configs
+
+
+def desire_hub(file: MeshFile, facts: Facts, now: float) -> Hub:
+    """Return the hub that a node should have, which is the one that it reports if that needs no request."""
+    present = read_config(facts).hub
+    wanted = select_hub(file, facts.name.raw)
+    has_heir = wanted.net is None and bool(find_heir(file.inventory, facts))
+    if wanted.key is None and not has_heir:  # unless the file gives its key to another node, it keeps that
+        wanted = replace(wanted, key=present.key)
+
+    if not present.matches(wanted):
+        return wanted
+    if wanted.net is None:
+        return present
+    if find_unblocked_address(facts, wanted.host):
+        return wanted
+
+    # With an expiry problem, such as a wrong clock, the node can't be relied on to end a guest's access by itself.
+    has_overdue_guest = any(is_overdue(guest, guest, now) for guest in present.guests)
+    return wanted if has_overdue_guest and find_expiry_problem(file.inventory, facts) else present
+
+
+def has_hub_drift(file: MeshFile, facts: Facts, now: float) -> bool:
+    return desire_hub(file, facts, now) != read_config(facts).hub
+
+
+def list_drift(file: MeshFile, facts: Facts, now: float) -> list[str]:
+    """Return what `status` lists as differing from the file: the names of settings, plus `guests` if the node doesn't
+    serve the guests that it should."""
+    drift = list_setting_drift(file, facts)
+    if list_unadopted(file.inventory, facts) or has_hub_drift(file, facts, now):
+        return list(dict.fromkeys([*drift, "guests"]))
+    return drift
+
+
+def leave_out_guests(settings: Settings, names: Collection[str], addresses: Collection[Address]) -> Settings:
+    """Return a node's settings without the guests that have these names or addresses.
+
+    A node accepts a route to each network that has guests. If a network loses its last guest, that route goes too.
     """
+    remaining = tuple(guest for guest in settings.guests if guest.name not in names and guest.address not in addresses)
 
-    hub: str
-    guests: Sequence[str]
-    present: ExitFilter
-    wanted: ExitFilter
-    spared: Collection[Address] = ()
-
-    def sparing(self, addresses: Collection[Address]) -> ExitChange:
-        return replace(self, spared=addresses)
-
-    @cached_property
-    def narrowed(self) -> ExitFilter:
-        """The filter that only lets through what is open both before and after the change."""
-        return self.present.restrict(self.wanted.entries)
-
-    @cached_property
-    def closing(self) -> ExitFilter | None:
-        """The filter for the first step of a rollout, or None if that step would close nothing to any of the `guests`.
-
-        It opens nothing yet, and closes everything that the `wanted` filter does, except at the `spared` addresses.
-        """
-        closing = self.present.restrict(entry for entry in self.wanted.entries if entry.address not in self.spared)
-        if closing == self.present:
-            return None
-        # The added entries may only repeat what is closed already, so compare what each guest can reach.
-        is_stricter = any(
-            closing.find_open_ports(guest) != self.present.find_open_ports(guest) for guest in self.guests
-        )
-        return closing if is_stricter else None
-
-    @property
-    def opens_nothing(self) -> bool:
-        return all(self.wanted.find_open_ports(guest) == self.narrowed.find_open_ports(guest) for guest in self.guests)
-
-    def list_changes(self) -> list[GuestChange]:
-        """Return the lines of a plan that say what the change opens and closes for each guest.
-
-        If no guest is affected, but the filter's nodes, addresses or public ports change, a single line says so.
-        Otherwise the list is empty, and there is nothing to do.
-        """
-        if self.present == self.wanted:
-            return []
-
-        changes = []
-        for guest in self.guests:
-            before = self.present.find_open_ports(guest)
-            after = self.wanted.find_open_ports(guest)
-            addresses_by_effect: dict[str, list[IPv4Address]] = {}
-            for address in {**before, **after}:
-                old_ports = before.get(address, ALL_TRAFFIC)
-                new_ports = after.get(address, ALL_TRAFFIC)
-                if old_ports == new_ports:
-                    continue
-                if closed := old_ports - new_ports:
-                    addresses_by_effect.setdefault(f"closes {closed.describe()}", []).append(address)
-                if opened := new_ports - old_ports:
-                    addresses_by_effect.setdefault(f"OPENS {opened.describe()}", []).append(address)
-
-            for effect, addresses in addresses_by_effect.items():
-                labels = [self._address_labels[address] for address in addresses]
-                places = abbreviate_list(labels, _MAX_NAMED_ADDRESSES)
-                changes.append(GuestChange(self.hub, guest, f"its exit {effect} at {places}"))
-
-        if not changes and _strip_rules(self.present) != _strip_rules(self.wanted):
-            changes.append(GuestChange(self.hub, "", "updates the nodes' public addresses and ports for its exit"))
-        return changes
-
-    @cached_property
-    def _address_labels(self) -> Mapping[IPv4Address, str]:
-        return self.narrowed.describe_addresses()
+    accepted = []
+    for route in settings.accept_routes:
+        had_guests = select_guest_nets([route.network], settings.guests)
+        still_has_guests = select_guest_nets([route.network], remaining)
+        if still_has_guests or not had_guests:
+            accepted.append(route)
+    return settings.with_values({"guests": describe_value(remaining), "accept-routes": describe_value(tuple(accepted))})
 
 
-def _strip_rules(exit_filter: ExitFilter) -> set[PublicAddress]:
-    """Return a filter's nodes, addresses and public ports, without its rules. A change of rules only deserves a line in
-    a plan if it opens or closes something for a present guest."""
-    return {replace(entry, allow=NO_RULES) for entry in exit_filter.entries}
+# --- Exits
 
 
 def list_exit_nodes(file: MeshFile) -> list[str]:
     return list(dict.fromkeys(hub for entry in file.inventory.guests.values() if entry.has_exit for hub in entry.hubs))
 
 
-def list_exit_warnings(file: MeshFile, fleet: Fleet) -> Iterator[Finding]:
-    """Yield a warning for each of the file's exit nodes that hasn't answered, and so can't be given a filter."""
-    for hub in list_exit_nodes(file):
-        if not fleet.is_in_mesh(hub):
-            yield warning(f"the exit of {hub} was not checked, and may let through what the rules close")
+def list_exit_users(file: MeshFile, hub: str, present: NodeConfig) -> list[str]:
+    """Return the guests that the file gives this hub's exit, and those that have it now, in alphabetical order."""
+    in_file = [name for name, entry in file.inventory.list_guests_of(hub).items() if entry.has_exit]
+    return sorted({*in_file, *list_exit_guests(present)})
 
 
-def compare_exits(
-    file: MeshFile, fleet: Fleet, chosen: Collection[str], released: Collection[str] = (), *, only: Collection[str] = ()
-) -> Iterator[ExitChange]:
-    """Yield a change for each exit node whose filter is out of date.
+def desire_exit_filters(
+    file: MeshFile, fleet: Fleet, chosen: Collection[str], released: Collection[str] = (), only: Collection[str] = ()
+) -> dict[str, ExitFilter]:
+    """Return the new filter of each exit node whose present one is out of date.
 
     The filter must fit the rules that the `chosen` nodes are about to get, and the rules that the others have now.
     `released` are former addresses of nodes, which the filter may forget because the user has named them in --open.
@@ -146,33 +130,39 @@ def compare_exits(
     """
     hubs = [hub for hub in list_exit_nodes(file) if fleet.is_in_mesh(hub)]
     if not hubs:
-        return
+        return {}
     node_infos = _collect_node_info(file, fleet, set(chosen))
 
+    filters = {}
     for hub in hubs:
-        # The guests that use this exit: those that the file gives it to, and those that have it now.
-        guests_in_file = file.inventory.list_guests_of(hub)
-        guests = {name for name, guest in guests_in_file.items() if guest.has_exit}
-        guests.update(guest.name.raw for guest in fleet.facts[hub].guests if guest.has_exit and guest.is_from_file)
-
         # Start from the entries of the hub's present filter. If guests are moving here, add those of the hubs that
         # serve them now, which may know addresses that this one doesn't.
-        guest_keys = {guest.get_tunnel(hub).public_key for guest in guests_in_file.values()}
+        guest_keys = {guest.get_tunnel(hub).public_key for guest in file.inventory.list_guests_of(hub).values()}
         present_hubs = [served.via for served in fleet.guests if served.guest.public_key in guest_keys]
         old_entries = []
         for name in dict.fromkeys((hub, *present_hubs)):
-            for entry in (fleet.facts[name].exit_filter or ExitFilter()).entries:
+            for entry in fleet.configs[name].exit_filter.entries:
                 if entry.node != hub and str(entry.address) not in released:
                     old_entries.append(entry)
 
+        guests = list_exit_users(file, hub, fleet.configs[hub])
         other_nodes = {name: info for name, info in node_infos.items() if name != hub}
-        present = fleet.facts[hub].exit_filter or ExitFilter()
+        present = fleet.configs[hub].exit_filter
         wanted = _make_filter(file, NameIndex(guests), other_nodes, old_entries)
         if only:  # keep the present filter whole, and just add the entries of these nodes
             wanted = present.restrict(entry for entry in wanted.entries if entry.node in only)
-        change = ExitChange(hub, sorted(guests), present, wanted)
-        if change.list_changes():
-            yield change
+
+        # A change of rules is only worth a request if it opens or closes something for one of the guests.
+        if present != wanted and (
+            _strip_rules(present) != _strip_rules(wanted) or not present.is_same_for(guests, wanted)
+        ):
+            filters[hub] = wanted
+    return filters
+
+
+def _strip_rules(exit_filter: ExitFilter) -> set[PublicAddress]:
+    """Return a filter's nodes, addresses and public ports, without its rules."""
+    return {replace(entry, allow=NO_RULES) for entry in exit_filter.entries}
 
 
 class _NodeInfo(NamedTuple):

@@ -18,7 +18,7 @@ from wesher.owner.fleet.gateways import read_policy
 
 
 @dataclass(frozen=True)
-class NodeChange:
+class SettingsChange:
     """The `changes` that take a node from the `old` settings to the `new` ones.
 
     Each of the `changes` has one option with its `old` and `new` value, as text. The two values are the same if the
@@ -31,18 +31,18 @@ class NodeChange:
     interpret: Callable[[Settings], Policy] = field(default=Policy.of, compare=False)
 
     @classmethod
-    def of(cls, settings: Settings, changes: Sequence[Change]) -> NodeChange:
-        """Return the NodeChange in which the options in `changes` go from their old values to their new ones, and all
+    def of(cls, settings: Settings, changes: Sequence[Change]) -> SettingsChange:
+        """Return the change in which the options in `changes` go from their old values to their new ones, and all
         other options keep the values that they have in `settings`."""
         old = settings | {change.option.env_var: change.old for change in changes}
         new = settings | {change.option.env_var: change.new for change in changes}
         return cls(old, new, changes)
 
     @classmethod
-    def between(cls, old: Settings, new: Settings) -> NodeChange:
+    def between(cls, old: Settings, new: Settings) -> SettingsChange:
         return cls(old, new, old.diff(new))
 
-    def on(self, node: Facts, inventory: Inventory) -> NodeChange:
+    def on(self, node: Facts, inventory: Inventory) -> SettingsChange:
         """Return the change with the effects that it has on this node's release."""
         return replace(self, interpret=partial(read_policy, node, inventory))
 
