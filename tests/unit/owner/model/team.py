@@ -44,7 +44,7 @@ HOSTS: Final = (HUB, "web1", GATEWAY)
 CONTAINER: Final = "app1"  # a node on web1's host
 OWN_DEVICE: Final = "anna-mac"
 
-_FIRST_FILE: Final = {
+FIRST_FILE: Final = {
     "@bob": {"members": ["bob-*"]},
     "@staff": {"members": ["@bob", "carl-*"]},
     "@servers": {"members": ["@fronts"]},
@@ -159,7 +159,7 @@ class Team:
             self.install(name)
 
         keys = [self._sit_down(person).key.read_public().line for person in OWNERS]
-        self.write("anna", {"overlay-net": str(NET), "owners": keys, **_FIRST_FILE})
+        self.write("anna", {"overlay-net": str(NET), "owners": keys, **FIRST_FILE})
         self.succeed("anna", f"init {' '.join(HOSTS)}")
         self.succeed("anna", "invite --for 'ci-*'")
         if setup.has_guests:
