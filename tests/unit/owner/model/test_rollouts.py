@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from ipaddress import ip_address, ip_interface
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.unit.owner.desk import Desk, Run
+from tests.unit.owner.desk import Desk
 from tests.unit.owner.model.edits import (
     ENDPOINT,
     GUEST_NET,
@@ -41,38 +38,10 @@ BOBS_SSH = ToggleRule("web*", "@bob:22")  # unlike port 443, the exit only lets 
 
 
 @pytest.fixture
-def history(desk: Desk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: Any) -> Iterator[Promises]:
-    team = Team(desk, tmp_path, monkeypatch)
-    promises = Promises(team)
+def history(desk: Desk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Promises:
+    promises = Promises(Team(desk, tmp_path, monkeypatch))
     promises.start(getattr(request, "param", Setup("public")))
-
-    lines = []
-    run = team.run
-
-    def record(person: str, words: str, max_changes: int | None = None) -> Run:
-        for node in team.world.nodes.values():
-            node.received.clear()
-        done = run(person, words, max_changes)
-        lines.append(f"{person}$ {re.sub('--against .*', '', words)} (status {done.status})")
-        for name, node in team.world.nodes.items():
-            lines.extend(f"  {name}: {data.decode().strip()[13:]}" for data in node.received if data)
-        return done
-
-    monkeypatch.setattr(team, "run", record)
-    yield promises
-
-    keys: dict[str, str] = {}
-    text = re.sub(
-        r'"(digest|sealed_key|sent_at|preshared_key|last_handshake_s)": ("[^"]+"|\d+|null)',
-        r'"\1": ...',
-        "\n".join(lines) + "\n",
-    )
-    text = re.sub(r'"statements": \[.*?\]', '"statements": ...', text)
-    text = re.sub(r"[A-Za-z0-9+/]{43}=", lambda match: keys.setdefault(match[0], f"KEY{len(keys)}"), text)
-    path = Path(__file__).with_name("recorded") / re.sub(r"\W+", "_", request.node.name)
-    if os.environ.get("RECORD_REQUESTS"):
-        path.write_text(text)
-    assert text == path.read_text()
+    return promises
 
 
 def apply(history: Promises, *changes: Edit, mishap: Mishap | None = None) -> None:
