@@ -1,4 +1,4 @@
-"""The connection that carries one of this command's logins. remote/ observes it, and the lock-out guard protects it."""
+"""The connection that carries one of this command's logins. remote/ observes it, and the lock-out check protects it."""
 
 from __future__ import annotations
 

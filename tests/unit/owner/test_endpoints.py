@@ -20,7 +20,7 @@ from wesher.common.rpc.protocol import Facts
 from wesher.owner.fleet.endpoints import Result
 from wesher.owner.local.project import Project
 from wesher.owner.process import Outcome
-from wesher.owner.remote.watchlist import Suspect
+from wesher.owner.remote.watchlist import DistrustedDevice
 from wesher.owner.survey.endpoints import check_endpoints
 
 NAME: Final = "vpn.example.com"
@@ -270,7 +270,7 @@ def test_no_probe_goes_to_a_host_that_is_being_locked_out(office: Office, known_
     project = Project(str(office.desk.file), office.desk.key)
     inventory = project.read_trusted().inventory
     with project.open_session() as session:
-        session.avoid([Suspect("old-hub", hosts=[known_as])])
+        session.avoid([DistrustedDevice("old-hub", hosts=[known_as])])
         session.log_in(inventory.logins)
         checks = check_endpoints(session, inventory, ["hub1"])
     assert checks["hub1"].result is Result.UNCHECKED

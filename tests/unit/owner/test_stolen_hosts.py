@@ -23,7 +23,7 @@ from wesher.owner.process import Outcome, Unresponsive
 from wesher.owner.remote import connection, paths
 from wesher.owner.remote.connection import Connection
 from wesher.owner.remote.session import open_session
-from wesher.owner.remote.watchlist import Suspect
+from wesher.owner.remote.watchlist import DistrustedDevice
 
 QUESTION: Final = "Connect anyway"
 CONTAINER: Final = 'podman = "wesher-agent"'
@@ -347,7 +347,7 @@ def test_the_connection_itself_refuses_a_caller_that_ignores_the_session(
     site.arrange(Shape("app1", "ProxyJump thief; Host *; ControlPath /nonexistent/%C"))
     site.desk.network.calls.clear()
     with open_session(str(site.desk.directory / "passwords"), Inventory()) as session:
-        session.avoid([Suspect("web1", Login("root@thief"))])
+        session.avoid([DistrustedDevice("web1", Login("root@thief"))])
         session.log_in({"web1": Login("root@thief"), "app1": Login("app1")})
         assert list(session.hosts) == ["app1"]
         for hop in session.hosts["app1"].route:

@@ -105,9 +105,9 @@ def find_losses(
         if name in changed or name in turn:
             continue
         former_peers = _list_former_peers(name, before, lost_peers)
-        is_unrelated_to_changes = _is_loss_unrelated(name, former_peers, suspects=changed)
+        is_unrelated_to_changes = _is_loss_unrelated(name, former_peers, changed=changed)
         # A node that has rolled back isn't in `changed`. But it has restarted in this turn, which can cost tunnels too.
-        if is_unrelated_to_changes and _is_loss_unrelated(name, former_peers, suspects=turn):
+        if is_unrelated_to_changes and _is_loss_unrelated(name, former_peers, changed=turn):
             asleep.add(name)
 
     unexplained_losses = {}
@@ -140,12 +140,12 @@ def _list_former_peers(
     return {node: before[node] for node, peers in lost_peers.items() if name in peers}
 
 
-def _is_loss_unrelated(name: str, former_peers: Mapping[str, Tunnels], suspects: Collection[str]) -> bool:
-    """Return whether any of the `former_peers` has lost a tunnel to `name` in which the `suspects` had no part.
+def _is_loss_unrelated(name: str, former_peers: Mapping[str, Tunnels], changed: Collection[str]) -> bool:
+    """Return whether any of the `former_peers` has lost a tunnel to `name` in which no `changed` node had a part.
 
-    That peer must not be a suspect itself, and its tunnel must have worked without any suspect.
+    That peer must not have been changed itself, and its tunnel must have worked without any such node.
     """
-    return any(peer not in suspects and tunnels.avoids(name, suspects) for peer, tunnels in former_peers.items())
+    return any(peer not in changed and tunnels.avoids(name, changed) for peer, tunnels in former_peers.items())
 
 
 def _list_lost(before: Tunnels, after: Tunnels) -> set[str]:

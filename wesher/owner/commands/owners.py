@@ -28,6 +28,7 @@ from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, list_logins, select_logins
 from wesher.owner.remote.session import Session, read_roots_facts, uninterrupted
 from wesher.owner.rollout import stepwise
+from wesher.owner.rollout.distrusted import list_distrusted
 from wesher.owner.rollout.guest_keys import GuestKeys, recommend_new_key
 from wesher.owner.rollout.ownership import add_as_first_owner, add_to_nodes, drop_from_nodes, hand_over
 from wesher.owner.rollout.signing import Signing, check_is_owner, require_net
@@ -38,7 +39,6 @@ from wesher.owner.rollout.succession import (
     revoke_again,
     sign_anew,
 )
-from wesher.owner.rollout.suspects import list_suspects
 from wesher.owner.survey.hosts import survey_mesh
 from wesher.owner.terminal import noting
 from wesher.owner.views.members import quote_unsigned
@@ -288,7 +288,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
     with project.open_session() as session:
         excluded = inventory.nodes.keys() - chosen.keys()
         # A thief may be waiting on an `excluded` node, so don't connect to or through its host.
-        excluded_hosts = list_suspects(inventory, project.key.read_record(net), excluded)
+        excluded_hosts = list_distrusted(inventory, project.key.read_record(net), excluded)
         session.avoid(excluded_hosts)
         session.log_in(chosen)
         # `log_in` has skipped the logins that may lead to or through an `excluded` node. Let the user allow them.

@@ -14,7 +14,7 @@ from wesher.owner.local.project import Project, list_logins, select_logins
 from wesher.owner.remote.session import Session, read_running
 from wesher.owner.rollout.gateway_upgrades import confirm_gateways
 from wesher.owner.rollout.releases import Release, is_release_file
-from wesher.owner.rollout.upgrades import Upgrade, UpgradePlan, plan_upgrades
+from wesher.owner.rollout.upgrades import Upgrade, UpgradeNeed, ask_for_needs
 
 
 def upgrade(project: Project, words: Sequence[str], *, yes: bool) -> None:
@@ -37,18 +37,18 @@ def upgrade(project: Project, words: Sequence[str], *, yes: bool) -> None:
         if missed:
             terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
 
-        plans = plan_upgrades(session, release, chosen)
-        skipped = [name for name in chosen if name in plans and plans[name].is_skipped]
-        changing = [name for name in chosen if name in plans and name not in skipped and not plans[name].is_current]
+        needs = ask_for_needs(session, release, chosen)
+        skipped = [name for name in chosen if name in needs and needs[name].is_skipped]
+        changing = [name for name in chosen if name in needs and name not in skipped and not needs[name].is_current]
         confirm_gateways(session, file, release.version, changing, skipped, yes=yes)
-        Upgrade(session, release, plans).run(chosen)
+        Upgrade(session, release, needs).run(chosen)
 
-        _report_not_upgraded(session, inventory, release.version, chosen, plans)
+        _report_not_upgraded(session, inventory, release.version, chosen, needs)
         session.require(chosen, "not all nodes were upgraded")
 
 
 def _report_not_upgraded(
-    session: Session, inventory: Inventory, version: str, chosen: Collection[str], plans: Mapping[str, UpgradePlan]
+    session: Session, inventory: Inventory, version: str, chosen: Collection[str], needs: Mapping[str, UpgradeNeed]
 ) -> None:
     """Tell the user which nodes haven't been upgraded to `version`, and why: they can't upgrade themselves, have no
     login, or weren't among the `chosen` ones."""
@@ -56,7 +56,7 @@ def _report_not_upgraded(
     if missing_from_file := census.list_unlisted(nodes.values(), inventory):
         terminal.warn(census.describe_unlisted(missing_from_file))
 
-    skipped = [name for name, plan in plans.items() if name in chosen and plan.is_skipped]
+    skipped = [name for name, need in needs.items() if name in chosen and need.is_skipped]
     if skipped:
         terminal.show(f"These nodes have to be upgraded in another way: {', '.join(skipped)}")
 
@@ -65,7 +65,7 @@ def _report_not_upgraded(
     if outdated:
         terminal.show(f"These members have no login, so upgrade them on their hosts: {abbreviate_list(outdated, 20)}")
 
-    up_to_date = [name for name, plan in plans.items() if plan.is_current]
+    up_to_date = [name for name, need in needs.items() if need.is_current]
     not_chosen = [name for name in session.hosts if name not in chosen and name not in up_to_date]
     if not_chosen:
         terminal.show(f"These nodes were not named, and stay as they are: {abbreviate_list(not_chosen, 20)}")

@@ -6,7 +6,7 @@ Any other ProxyCommand is opaque: it runs as it is, and only gets the terminal i
 
 No connection goes to or through a host that the command is locking out, unless the user has agreed. Even then,
 that host gets nothing but a login with a key, and since it could pose as any host behind it, their host keys must
-be known already. We call such a host *suspect*.
+be known already. We call such a host *distrusted*.
 
 There are two kinds of question. With `may_ask`, ssh itself may use the terminal, as for a passphrase or a new host key.
 A *prompt* is text that the server chooses, as for a second factor, and needs the user's permission (`allows_prompts`).
@@ -136,7 +136,7 @@ class _Failure(NamedTuple):
         return not is_asking_newly_allowed
 
 
-def _suspect_nobody(_hop: Connection) -> bool:
+def _distrust_nobody(_hop: Connection) -> bool:
     return False
 
 
@@ -145,15 +145,15 @@ class Connection:
     """The master connection to one `target`, which all commands there share. The methods raise Unresponsive.
 
     The connections of a session share the `directory` for their sockets and logs, the table of connections to
-    `jump_hosts`, and the test `is_suspect`. A *hop* is any connection on the `route`: this one, or a jump host's.
+    `jump_hosts`, and the test `is_distrusted`. A *hop* is any connection on the `route`: this one, or a jump host's.
     """
 
     target: Target
     directory: str
     jump_hosts: dict[Target, Connection]
     allows_prompts: bool = False  # in a keyboard-interactive login, a server could fake the prompt for a passphrase
-    is_suspect: Callable[[Connection], bool] = _suspect_nobody  # whether a hop may be a host that is being locked out
-    has_consent: bool = False  # the user has agreed to use it despite that
+    is_distrusted: Callable[[Connection], bool] = _distrust_nobody
+    has_consent: bool = False  # the user has agreed to use it even if a hop is distrusted
     has_asked: bool = False  # ssh needs the terminal to log in
     overrides: Sequence[str] = ()  # options for ssh that send it to another address, and take precedence
     connect_timeout_s: int = 15  # unless the user's configuration has its own
@@ -188,7 +188,7 @@ class Connection:
         """
         route = [self]
         while target := find_jump_host(route[-1].configuration):
-            new_hop = Connection(target, self.directory, self.jump_hosts, is_suspect=self.is_suspect)
+            new_hop = Connection(target, self.directory, self.jump_hosts, is_distrusted=self.is_distrusted)
             hop = self.jump_hosts.setdefault(target, new_hop)
             hop.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S  # many nodes may depend on it
             if hop in route:
@@ -216,9 +216,9 @@ class Connection:
         return self._server_may_prompt or not self.is_opaque
 
     @property
-    def has_suspect_hop(self) -> bool:
+    def has_distrusted_hop(self) -> bool:
         """Whether the host, or a jump host on the way, may be one that is being locked out."""
-        return any(self.is_suspect(hop) for hop in self.route)
+        return any(self.is_distrusted(hop) for hop in self.route)
 
     @property
     def is_open(self) -> bool:
@@ -279,7 +279,7 @@ class Connection:
         # If the user's own ssh would leave this jump host open, along with every hop before it, we do the same, and put
         # the master at their ControlPath instead of a private one.
         user_keeps_route_open = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
-        self.is_shared_with_user = user_keeps_route_open and not self.has_suspect_hop
+        self.is_shared_with_user = user_keeps_route_open and not self.has_distrusted_hop
 
         # An opaque proxy could fake a prompt, so a login through one only gets the terminal if the user allows that.
         has_terminal = may_ask and self.may_have_terminal
@@ -309,9 +309,9 @@ class Connection:
     def borrow(self) -> bool:
         """Switch to the user's own ControlMaster if one is running, and return whether it was.
 
-        That master has none of our precautions, so it is never used if any hop is suspect.
+        That master has none of our precautions, so it is never used if any hop is distrusted.
         """
-        if self.has_suspect_hop or not self._users_socket:
+        if self.has_distrusted_hop or not self._users_socket:
             return False
         done = exchange(self._make_control_command(self._users_socket, "check"))
         if done.status:
@@ -330,7 +330,7 @@ class Connection:
 
     def _require_consent(self) -> None:
         """Refuse to connect to or through a host that is being locked out, unless the user has agreed."""
-        if self.has_suspect_hop and not self.has_consent:
+        if self.has_distrusted_hop and not self.has_consent:
             raise Unresponsive("its login may lead to or through a host that is being locked out")
 
     def _prepare_login(self, *, may_ask: bool) -> Outcome | None:
@@ -393,9 +393,9 @@ class Connection:
     def _list_options(self, *, may_ask: bool) -> list[str]:
         """Return ssh's options for using this connection's master, or for logging in and becoming it."""
         options = [*self.overrides, *_OPTIONS, f"-oControlPath={self._socket}"]
-        if self.is_suspect(self):  # this host may be the one that is being locked out, so it must get no password
+        if self.is_distrusted(self):  # this host may be the one that is being locked out, so it must get no password
             options += _KEYS_ONLY
-        if self.has_suspect_hop:  # a host that is being locked out may be on the route, and could pose as this one
+        if self.has_distrusted_hop:  # a host that is being locked out may be on the route, and could pose as this one
             options += _KNOWN_HOSTS_ONLY
 
         # Set both options, because before OpenSSH 8.7, either one enables keyboard-interactive logins.
@@ -436,7 +436,7 @@ class Connection:
     @property
     def _server_may_prompt(self) -> bool:
         """Whether the server may show prompts of its own, as for a second factor."""
-        return self.allows_prompts and not self.is_suspect(self)
+        return self.allows_prompts and not self.is_distrusted(self)
 
     @property
     def _jump_host(self) -> Connection | None:

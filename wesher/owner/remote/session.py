@@ -3,8 +3,8 @@
 A host that fails is *set aside*: its error goes into `Session.failures`, later steps skip it, and the error is shown
 when the session ends. That way, it doesn't hold up the others.
 
-A *suspect* is a device that the command is locking out, such as a stolen laptop, where a thief may be waiting. If a
-node's login may lead to or through a suspect's host, the session has an *objection* to that login. The node is then
+A *distrusted* device is one that the command is locking out, such as a stolen laptop, where a thief may be waiting. If
+a node's login may lead to or through its host, the session has an *objection* to that login. The node is then
 *left out*, which means that it is set aside without an attempt to log in.
 
 To *probe* a host is to try to log in, and to learn how to become root there.
@@ -51,7 +51,7 @@ from wesher.owner.remote.login_errors import (
 )
 from wesher.owner.remote.passwords import Passwords, WrongPassword
 from wesher.owner.remote.ssh import Host, HostError, LeftOut, Root, Unreachable
-from wesher.owner.remote.watchlist import Objection, Suspect, Watchlist
+from wesher.owner.remote.watchlist import DistrustedDevice, Objection, Watchlist
 
 MAX_LOGINS: Final = 32
 """Logins at a time. However many hosts are behind a jump host, it gets only one (connection.py)."""
@@ -93,21 +93,21 @@ class Session:
         """The hosts that haven't been set aside."""
         return [name for name in self.hosts if name not in self.failures]
 
-    def avoid(self, suspects: Sequence[Suspect]) -> None:
-        """From now on, open no connection to or through the hosts of these `suspects`, and share no password with them.
+    def avoid(self, devices: Sequence[DistrustedDevice]) -> None:
+        """From now on, open no connection to or through the hosts of these `devices`, and share no password with them.
 
         They are the devices that the command is locking out, where a thief may be waiting. `log_in` then skips the
         devices themselves, and sets aside as `LeftOut` any other node whose login is affected.
         """
-        self._watchlist.add(suspects)
-        for suspect in suspects:
-            if suspect.login:
-                self.passwords.stop_sharing(suspect.login.destination)
+        self._watchlist.add(devices)
+        for device in devices:
+            if device.login:
+                self.passwords.stop_sharing(device.login.destination)
 
     def is_avoided(self, host: str) -> bool:
         """Return whether this name or address may belong to a device that is being locked out, and so must be sent
         nothing."""
-        return self._watchlist.may_be_suspect(host)
+        return self._watchlist.may_be_distrusted(host)
 
     def log_in(self, logins: Mapping[str, Login], *, any_will_do: bool = False) -> None:
         """Log in to those of the nodes that are new to the session, and become root. Set aside those that fail.
@@ -115,7 +115,7 @@ class Session:
         A wrong password raises CommandError, because a typo would otherwise leave the mesh half changed. It doesn't if
         `any_will_do`, which means that the command only needs some of the nodes.
         """
-        # The watchlist holds the suspects. A node that is a suspect itself doesn't even become part of the session.
+        # A node that is distrusted itself doesn't even become part of the session.
         names = [name for name in logins if name not in self.hosts and not self._watchlist.has_name(name)]
         # The user can list the names or destinations whose ssh servers may prompt them, as for a password.
         prompting_hosts = os.environ.get(PROMPTS_VARIABLE, "").split(",")
@@ -127,7 +127,7 @@ class Session:
                 self.directory,
                 self.jump_hosts,
                 allows_prompts=name in prompting_hosts or login.destination in prompting_hosts,
-                is_suspect=self._watchlist.is_suspect,
+                is_distrusted=self._watchlist.is_distrusted,
             )
             self.hosts[name] = Host(name, login, connection, keeps_rpc=len(self.hosts) < max_lasting)
 
@@ -155,7 +155,7 @@ class Session:
             del self._objections[name]
             del self.failures[name]
             for hop in self.hosts[name].route:
-                hop.has_consent = True  # a connection that may touch a suspect's host won't open without this
+                hop.has_consent = True  # a connection that may touch a distrusted host won't open without this
         self._log_in_as_root(list(objections), any_will_do=any_will_do)
         return [name for name in objections if name not in self.failures]
 
@@ -168,15 +168,15 @@ class Session:
 
         rows = [(name, objection.reason) for name, objection in objections.items()]
         warnings = [_PASSING_WARNING]
-        possible_suspects = [name for name in objections if self._watchlist.may_end_at_suspect(self.hosts[name])]
-        if possible_suspects:
-            warnings.append(_SUDO_WARNING.format(abbreviate_list(possible_suspects)))
+        maybe_distrusted = [name for name in objections if self._watchlist.may_end_at_distrusted(self.hosts[name])]
+        if maybe_distrusted:
+            warnings.append(_SUDO_WARNING.format(abbreviate_list(maybe_distrusted)))
         return terminal.ask("Connect anyway?", terminal.Table(("NODE", "LEFT OUT BECAUSE"), rows), *warnings)
 
     def _leave_out(self, host: Host, objection: Objection) -> None:
-        """Set a host aside without logging in, because its login may lead to or through a suspect's host.
+        """Set a host aside without logging in, because its login may lead to or through a distrusted host.
 
-        Hosts normally share the sudo passwords that the user has typed. If this login may end at the suspect's host
+        Hosts normally share the sudo passwords that the user has typed. If this login may end at the distrusted host
         itself, we exclude it from that, so that a thief gets no other host's password if the user connects anyway.
         """
         self._objections[host.name] = objection
@@ -184,7 +184,7 @@ class Session:
             f"left out, because {objection.reason}",
             "other commands still use this login; if it does reach that host, first change it or revoke this node too",
         )
-        if self._watchlist.may_end_at_suspect(host):
+        if self._watchlist.may_end_at_distrusted(host):
             self.passwords.stop_sharing(host.login.destination)
 
     def _log_in_as_root(self, names: Sequence[str], *, any_will_do: bool) -> None:
@@ -200,8 +200,8 @@ class Session:
                 needs_password = host.root is Root.PASSWORD
                 if needs_password and host.login.is_local:  # sudo on this computer may still remember the user
                     needs_password = not self._use_ticket(host)
-                if needs_password:  # a host that may be a suspect's must not get the password of any other
-                    self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
+                if needs_password:  # a host that may be distrusted must not get the password of any other
+                    self.passwords.provide(host, may_share=not self._watchlist.may_end_at_distrusted(host))
                 host.is_logged_in = True
             except HostError as error:
                 self.failures[name] = error
@@ -290,9 +290,9 @@ class Session:
 
     def disconnect(self, keep: Collection[Connection] = ()) -> None:
         """Close all connections, apart from those to `keep`, and those that are borrowed from the user's own ssh."""
-        closing = [connection for connection in self._connections if connection not in keep]
+        unwanted = [connection for connection in self._connections if connection not in keep]
         with ThreadPoolExecutor(_MAX_COMMANDS) as pool:
-            list(pool.map(_release, closing))
+            list(pool.map(_release, unwanted))
 
     @property
     def _connections(self) -> list[Connection]:

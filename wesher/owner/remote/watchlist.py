@@ -1,4 +1,4 @@
-"""Tell which logins lead to, or through, the host of a *suspect*: a device that the command is locking out.
+"""Tell which logins lead to, or through, the host of a *distrusted* device: one that the command is locking out.
 
 A thief may be waiting there, so we contact no host to learn this. We go by the user's ssh configuration and the DNS,
 and any name or address in common counts, whatever the user, port or jump host. That also catches different machines,
@@ -28,7 +28,7 @@ _HOST_NAME: Final = re.compile(r"\w[\w.:-]*", re.ASCII)
 _NOT_A_HOST: Final = re.compile(r"%\w|(?<!\S)(?:-\w|[~/]\S*)")  # a token such as %p, the option in -Jgate, or a path
 
 
-class Suspect(NamedTuple):
+class DistrustedDevice(NamedTuple):
     """A node, guest or token that is being locked out. The `name` of a token is its pattern."""
 
     name: str
@@ -79,89 +79,89 @@ class _Endpoint(NamedTuple):
 
 @dataclass(eq=False)
 class Watchlist:
-    """The suspects of one session. While there are none, it runs no program and looks nothing up."""
+    """The distrusted devices of one session. While there are none, it runs no program and looks nothing up."""
 
-    suspects: list[Suspect] = field(default_factory=list)
+    devices: list[DistrustedDevice] = field(default_factory=list)
     _configurations: dict[Target, Mapping[str, str]] = field(default_factory=dict)
     _addresses: dict[str, frozenset[Address]] = field(default_factory=dict)
 
-    def add(self, suspects: Iterable[Suspect]) -> None:
-        """Add suspects, and look up where their logins, names and addresses lead."""
-        self.suspects.extend(suspects)
+    def add(self, devices: Iterable[DistrustedDevice]) -> None:
+        """Add devices, and look up where their logins, names and addresses lead."""
+        self.devices.extend(devices)
         targets: set[Target] = set()
-        for suspect in self.suspects:
-            targets.update(_list_targets(suspect))
+        for device in self.devices:
+            targets.update(_list_targets(device))
         self._locate_all(targets)
 
     def has_name(self, name: str) -> bool:
-        """Return whether a node is a suspect itself, by its name or its token's pattern."""
-        return matches([suspect.name for suspect in self.suspects], name)
+        """Return whether a node is distrusted itself, by its name or its token's pattern."""
+        return matches([device.name for device in self.devices], name)
 
-    def is_suspect(self, hop: Connection) -> bool:
-        """Return whether this one hop of a login may end at a suspect's host, or pass through it by way of a proxy
+    def is_distrusted(self, hop: Connection) -> bool:
+        """Return whether this one hop of a login may end at a distrusted host, or pass through it by way of a proxy
         command."""
         return bool(self._find_at(hop.target) or self._find_in_proxy(hop))
 
-    def may_be_suspect(self, host: str) -> bool:
-        """Return whether a name or an address may be that of a suspect's host."""
+    def may_be_distrusted(self, host: str) -> bool:
+        """Return whether a name or an address may be that of a distrusted host."""
         return self._find_at(Target(host)) is not None
 
-    def may_end_at_suspect(self, host: Host) -> bool:
-        """Return whether the login's own destination, as opposed to a jump host, may be a suspect's host."""
+    def may_end_at_distrusted(self, host: Host) -> bool:
+        """Return whether the login's own destination, as opposed to a jump host, may be a distrusted host."""
         return bool(host.route and self._find_at(host.connection.target))
 
     def find_objection(self, host: Host) -> Objection | None:
         """Return the gravest reason not to log in to a host, if any.
 
-        The reason is always that the login may touch the machine of a suspect (a device that is being locked out).
+        The reason is always that the login may touch the machine of a distrusted device.
         There is never a reason to avoid this computer, which has the owner's key anyway.
         """
-        if not self.suspects or not host.uses_ssh:
+        if not self.devices or not host.uses_ssh:
             return None
 
-        if suspect := self._find_on_same_machine(host):
-            return Objection(f"it is on the host of {suspect.name}", can_be_overruled=False)
+        if device := self._find_on_same_machine(host):
+            return Objection(f"it is on the host of {device.name}", can_be_overruled=False)
         for hop in host.route:  # the connection to the host itself, followed by those to its jump hosts
-            if suspect := self._find_in_proxy(hop):
+            if device := self._find_in_proxy(hop):
                 reason = (
-                    f"the proxy for {hop.target.destination} may pass through the host of {suspect.name}, and only a "
+                    f"the proxy for {hop.target.destination} may pass through the host of {device.name}, and only a "
                     "plain ProxyJump can be limited to keys"
                 )
                 return Objection(reason, can_be_overruled=False)
 
-        if suspect := self._find_at(host.connection.target):
-            return Objection(f"its login may lead to the host of {suspect.name}", can_be_overruled=True)
+        if device := self._find_at(host.connection.target):
+            return Objection(f"its login may lead to the host of {device.name}", can_be_overruled=True)
         jump_hosts = host.route[1:]
         for hop in jump_hosts:
-            if suspect := self._find_at(hop.target):
-                reason = f"its login may pass through the host of {suspect.name} (jump host {hop.target.destination})"
+            if device := self._find_at(hop.target):
+                reason = f"its login may pass through the host of {device.name} (jump host {hop.target.destination})"
                 return Objection(reason, can_be_overruled=True)
         return None
 
-    def _find_at(self, target: Target) -> Suspect | None:
-        """Return a suspect on whose host a connection to `target` may end, or None.
+    def _find_at(self, target: Target) -> DistrustedDevice | None:
+        """Return a distrusted device on whose host a connection to `target` may end, or None.
 
         That is so if the two have a name or an address in common, or if `target` fits a token's pattern or range of
         addresses.
         """
-        if not self.suspects:
+        if not self.devices:
             return None
 
         endpoint = self._locate(target)
-        for suspect in self.suspects:
-            if any(endpoint.may_be(self._locate(known)) for known in _list_targets(suspect)):
-                return suspect
-            # A suspect may also be a token. Its name is then a pattern, and its nodes' addresses are in its `ranges`.
-            if any(matches([suspect.name], name) for name in endpoint.names):
-                return suspect
-            if any(endpoint.is_in(net) for net in suspect.ranges):
-                return suspect
+        for device in self.devices:
+            if any(endpoint.may_be(self._locate(known)) for known in _list_targets(device)):
+                return device
+            # A token can be distrusted too. Its name is then a pattern, and its nodes' addresses are in its `ranges`.
+            if any(matches([device.name], name) for name in endpoint.names):
+                return device
+            if any(endpoint.is_in(net) for net in device.ranges):
+                return device
         return None
 
-    def _find_on_same_machine(self, host: Host) -> Suspect | None:
-        """Return a suspect that certainly runs on the machine that `host` logs in to, if there is one.
+    def _find_on_same_machine(self, host: Host) -> DistrustedDevice | None:
+        """Return a distrusted device that certainly runs on the machine that `host` logs in to, if there is one.
 
-        We recognize the machine by its sshd: the suspect's login leads to the same one.
+        We recognize the machine by its sshd: the device's login leads to the same one.
         """
         # Only a node in a container (`wrapper`) or in a second mesh (`instance`) can share its machine with another.
         may_share_machine = bool(host.login.wrapper or host.login.instance)
@@ -169,24 +169,24 @@ class Watchlist:
             return None
 
         endpoint = self._locate(host.connection.target)
-        for suspect in self.suspects:
-            login = suspect.login
+        for device in self.devices:
+            login = device.login
             if login is None or login.is_local:  # it has no sshd to compare
                 continue
             if login.wrapper:  # an attacker who controls a container doesn't necessarily control the machine around it
                 continue
             if endpoint.is_same_sshd(self._locate(Target(login.destination))):
-                return suspect
+                return device
         return None
 
-    def _find_in_proxy(self, hop: Connection) -> Suspect | None:
-        """Return a suspect that the hop's proxy command mentions, if any.
+    def _find_in_proxy(self, hop: Connection) -> DistrustedDevice | None:
+        """Return a distrusted device that the hop's proxy command mentions, if any.
 
         A plain jump host is a hop of its own, and is checked as such. This is for any other proxy (`is_opaque`), whose
         route we can only guess. So we treat each word of its command as a possible host. The ssh configuration may give
         such a host a proxy too, which we then search in the same way.
         """
-        if not self.suspects or not hop.is_opaque:
+        if not self.devices or not hop.is_opaque:
             return None
 
         seen = {hop.target}
@@ -198,8 +198,8 @@ class Watchlist:
             for proxy_target in proxy_targets:
                 if proxy_target in seen or len(seen) > _MAX_PROXY_TARGETS:
                     continue
-                if suspect := self._find_at(proxy_target):
-                    return suspect
+                if device := self._find_at(proxy_target):
+                    return device
                 seen.add(proxy_target)
                 unsearched.append(proxy_target)
         return None
@@ -247,12 +247,12 @@ class Watchlist:
         return self._addresses[hostname]
 
 
-def _list_targets(suspect: Suspect) -> Iterator[Target]:
-    """Yield every ssh destination that may lead to a suspect's host: its login, its name, and its other names and
+def _list_targets(device: DistrustedDevice) -> Iterator[Target]:
+    """Yield every ssh destination that may lead to a distrusted host: its login, its name, and its other names and
     addresses."""
-    if suspect.login and not suspect.login.is_local:
-        yield Target(suspect.login.destination)
-    for host in (suspect.name, *suspect.hosts):
+    if device.login and not device.login.is_local:
+        yield Target(device.login.destination)
+    for host in (device.name, *device.hosts):
         if _HOST_NAME.fullmatch(host):
             yield Target(host)
 

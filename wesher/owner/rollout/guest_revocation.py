@@ -224,7 +224,7 @@ class GuestRevocation:
         """Take the guests out of the settings of the nodes that answer, and tell the user the outcome.
 
         This is the fallback for when a hub hasn't confirmed the revocation, and so may still pass its guests' packets
-        on. `addresses` are the guests' addresses. The lock-out guard protects our logins, apart from those that the
+        on. `addresses` are the guests' addresses. The lock-out check protects our logins, apart from those that the
         user has named in --cut-off (`cut_off`).
         """
         session = self.session

@@ -18,7 +18,7 @@ from wesher.owner.fleet import census
 from wesher.owner.local.project import Project
 from wesher.owner.login_path import LoginPath
 from wesher.owner.remote.paths import is_in_mesh
-from wesher.owner.remote.watchlist import Suspect
+from wesher.owner.remote.watchlist import DistrustedDevice
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class Outage:
     """
 
     inventory: Inventory
-    nodes: Sequence[Suspect]  # each with all the addresses that it may have
+    nodes: Sequence[DistrustedDevice]  # each with all the addresses that it may have
     guest_addresses: Collection[Address]  # of the revoked guests
     subnets: Collection[Network]  # those that have no other gateway
 

@@ -23,6 +23,7 @@ from wesher.owner.local.project import Project, list_logins
 from wesher.owner.remote.session import Session, check_name, read_facts, read_roots_facts
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
 from wesher.owner.rollout.consent import Consent
+from wesher.owner.rollout.distrusted import list_distrusted
 from wesher.owner.rollout.guest_revocation import GuestRevocation, require_cut_off
 from wesher.owner.rollout.outage import (
     Outage,
@@ -32,7 +33,6 @@ from wesher.owner.rollout.outage import (
     warn_of_lost_subnets,
 )
 from wesher.owner.rollout.signing import Signing, check_is_owner, require_net
-from wesher.owner.rollout.suspects import list_suspects
 from wesher.owner.rollout.targets import (
     Targets,
     describe_shared_keys,
@@ -104,7 +104,7 @@ class Revocation:
         for name in target_names.intersection(logins):
             session.passwords.stop_sharing(logins[name].destination)
         if is_stolen:
-            session.avoid(list_suspects(inventory, record, target_names, self.targets.guests))
+            session.avoid(list_distrusted(inventory, record, target_names, self.targets.guests))
         self.facts = self._survey()
 
         # Choose the guests. This computer may be one of them, and revoking it would cut off our own logins. Such a
@@ -129,7 +129,7 @@ class Revocation:
         # Work out what becomes unreachable, and stop if one of our logins depends on it, unless --cut-off allows that.
         gateways = read_gateways(self.project)
         lost_subnets = list_lost_subnets(gateways, target_names)
-        lost_nodes = list_suspects(inventory, record, target_names)  # each with the addresses that it may have
+        lost_nodes = list_distrusted(inventory, record, target_names)  # each with the addresses that it may have
         self.outage = Outage(inventory, lost_nodes, self.guest_revocation.list_addresses(), lost_subnets)
         self.outage.protect_logins(paths, self.cut_off)
 

@@ -45,27 +45,27 @@ class Answer(NamedTuple):
     remarks: Sequence[str]
 
 
-class UpgradePlan(NamedTuple):
+class UpgradeNeed(NamedTuple):
     """What a node needs in order to run the release.
 
-    `need` is the end of a file's name, as in `amd64.run`. It is `current` if the node has the release already, and ""
-    if it has to be upgraded in another way.
+    `file_ending` is the end of a file's name, as in `amd64.run`. It is `current` if the node has the release already,
+    and "" if it has to be upgraded in another way.
     """
 
-    need: str
+    file_ending: str
     is_public: bool
 
     @property
     def is_skipped(self) -> bool:
         """Whether the node can't upgrade itself, as in a container."""
-        return not self.need
+        return not self.file_ending
 
     @property
     def is_current(self) -> bool:
-        return self.need == "current"
+        return self.file_ending == "current"
 
 
-def plan_upgrades(session: Session, release: Release, chosen: Collection[str]) -> dict[str, UpgradePlan]:
+def ask_for_needs(session: Session, release: Release, chosen: Collection[str]) -> dict[str, UpgradeNeed]:
     """Wait for any earlier trial to end, and return what each working node needs in order to run the release.
 
     A node is set aside if its answer is invalid, or if it is `chosen` and needs a file that we lack. Raises
@@ -76,7 +76,7 @@ def plan_upgrades(session: Session, release: Release, chosen: Collection[str]) -
     if busy:
         raise CommandError(f"nothing was upgraded, because an earlier change is still open on {abbreviate_list(busy)}")
 
-    def ask_for_plan(host: Host) -> UpgradePlan:
+    def ask(host: Host) -> UpgradeNeed:
         # The answer is "skip" if the node can't upgrade itself. Otherwise it is the ending of the file that the node
         # needs, or "current" if it needs none, followed by "public" or "hidden", as in "amd64.run public".
         answer = _take_step(host, "plan", release.version)
@@ -84,14 +84,14 @@ def plan_upgrades(session: Session, release: Release, chosen: Collection[str]) -
         if plan_match is None:
             raise HostError("its answer is invalid; install the file there yourself")
 
-        need, reachability = plan_match.groups(default="")  # both are empty for `skip`
+        file_ending, reachability = plan_match.groups(default="")  # both are empty for `skip`
         if host.name in chosen:
-            if need not in ("", "current", *release.files):
-                raise HostError(f"it needs wesher-{release.version}-{need}; add that file")
+            if file_ending not in ("", "current", *release.files):
+                raise HostError(f"it needs wesher-{release.version}-{file_ending}; add that file")
             terminal.quote(host.name, answer.remarks)
-        return UpgradePlan(need, is_public=reachability == "public")
+        return UpgradeNeed(file_ending, is_public=reachability == "public")
 
-    return session.each("planning", ask_for_plan)
+    return session.each("planning", ask)
 
 
 def _end_open_trial(host: Host) -> bool:
@@ -108,7 +108,7 @@ def _end_open_trial(host: Host) -> bool:
         except HostError:  # it can't have a trial, as in a container
             return True
 
-    with suppress(HostError):  # `plan_upgrades` goes on to ask the node, and reports any failure then
+    with suppress(HostError):  # `ask_for_needs` goes on to ask the node, and reports any failure then
         if _take_step(host, "undo").text == "busy":  # an upgrade was open, and is still being rolled back
             _await_stage(host, "undo")
     return retry(IDENTITY_TIMEOUT_S, is_idle)
@@ -139,24 +139,24 @@ def _await_stage(host: Host, step: str, stages: Collection[str] = ()) -> Answer:
 class Upgrade:
     """Upgrades nodes one at a time, while other nodes test their tunnels.
 
-    `plans` has the answer of every node that works, whether or not it is to be upgraded. `changed` are the nodes whose
+    `needs` has the answer of every node that works, whether or not it is to be upgraded. `changed` are the nodes whose
     upgrade has begun. A node runs a new release on *trial* at first, and goes back by itself unless we confirm it.
     """
 
     session: Session
     release: Release
-    plans: Mapping[str, UpgradePlan]
+    needs: Mapping[str, UpgradeNeed]
     changed: list[str] = field(default_factory=list)
 
     @property
     def hidden(self) -> list[str]:
         """The nodes behind NAT or a firewall."""
-        return [name for name, plan in self.plans.items() if not plan.is_skipped and not plan.is_public]
+        return [name for name, need in self.needs.items() if not need.is_skipped and not need.is_public]
 
     @property
     def public(self) -> list[str]:
         """The nodes that accept connections, and so may be relays for the `hidden` ones."""
-        return [name for name, plan in self.plans.items() if not plan.is_skipped and plan.is_public]
+        return [name for name, need in self.needs.items() if not need.is_skipped and need.is_public]
 
     def run(self, chosen: Collection[str]) -> None:
         """Upgrade the `chosen` nodes, with the public ones last, since the others may only be reachable through those.
@@ -166,7 +166,7 @@ class Upgrade:
         for name in (*self.hidden, *self.public):
             if name not in chosen or name in self.session.failures:
                 continue
-            if not self.plans[name].is_current:
+            if not self.needs[name].is_current:
                 watch = TunnelWatch.begin(self.session, self._list_observers(name))
                 is_online = bool(watch.leave_out_absent([name]))  # it returns the nodes that aren't left out
                 if not is_online:
@@ -183,7 +183,7 @@ class Upgrade:
         """
         if self.session.hosts[name].login.is_local:
             return [other for other in (*self.hidden, *self.public) if other != name]
-        return self.hidden if self.plans[name].is_public else []
+        return self.hidden if self.needs[name].is_public else []
 
     def _list_observers(self, name: str) -> list[str]:
         """Return the nodes that test their tunnels before and after this one's upgrade.
@@ -229,7 +229,7 @@ class Upgrade:
         """
         host = self.session.hosts[name]
         version = self.release.version
-        file_ending = self.plans[name].need  # such as "amd64.run"
+        file_ending = self.needs[name].file_ending  # such as "amd64.run"
         file = self.release.files[file_ending]
 
         def start(host: Host) -> None:

@@ -57,7 +57,7 @@ def make_plan(
         facts = session.survey(asked, with_statements=True)
     facts |= session.survey_failed(asked)  # what root can read on a node whose agent fails, to take access away there
     fleet = survey(project, session, file, selection, facts)
-    fleet = add_paths(session, fleet)  # the paths of our logins, for the lock-out guard
+    fleet = add_paths(session, fleet)  # the paths of our logins, for the lock-out check
     fleet = add_public_addresses(session, fleet)  # for the exit nodes' filters
 
     plan = diff(fleet, chosen, scope)

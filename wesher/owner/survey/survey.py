@@ -153,7 +153,7 @@ def _find_outsiders(session: Session, inventory: Inventory, facts: Mapping[str, 
 
 def add_paths(session: Session, fleet: Fleet) -> Fleet:
     """Return the fleet with the addresses between which each of our logins runs, both as this computer sees them and as
-    the node reports them. The lock-out guard needs them to tell whether a change would cut off a login."""
+    the node reports them. The lock-out check needs them to tell whether a change would cut off a login."""
     return replace(
         fleet,
         login_paths=list(session.observe_paths().values()),

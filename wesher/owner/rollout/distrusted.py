@@ -5,34 +5,34 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from wesher.common.mesh_file.inventory import Inventory, matches
-from wesher.owner.remote.watchlist import Suspect
+from wesher.owner.remote.watchlist import DistrustedDevice
 from wesher.owner.signing.record import OwnerRecord
 from wesher.warden.addressing import derive
 
 
-def list_suspects(
+def list_distrusted(
     inventory: Inventory, record: OwnerRecord, names: Iterable[str], guest_patterns: Iterable[str] = ()
-) -> list[Suspect]:
+) -> list[DistrustedDevice]:
     """Return the logins, host names and addresses of the devices that are being locked out, so that we can avoid them.
 
     `names` are nodes and tokens' patterns, which needn't be in the file, and `guest_patterns` select guests from the
     file. No node is asked: that would take the very logins that are in question, and a node could delay its answer.
     """
-    suspects = [_describe_node(inventory, record, name) for name in sorted(names)]
+    devices = [_describe_node(inventory, record, name) for name in sorted(names)]
     patterns = list(guest_patterns)
     for name, guest in inventory.guests.items():
         if matches(patterns, name):
-            suspects.append(Suspect(name, hosts=[str(tunnel.address) for tunnel in guest.tunnels]))
-    return suspects
+            devices.append(DistrustedDevice(name, hosts=[str(tunnel.address) for tunnel in guest.tunnels]))
+    return devices
 
 
-def _describe_node(inventory: Inventory, record: OwnerRecord, name: str) -> Suspect:
+def _describe_node(inventory: Inventory, record: OwnerRecord, name: str) -> DistrustedDevice:
     """Return a node's login and every address that it may have or, for a token's pattern, its address ranges."""
     signed_keys = {key for key, signed_name in record.names.items() if matches([name], signed_name)}
     is_token = name.endswith("*")
     if is_token:
         ranges = [net for key, net in record.ranges.items() if key in signed_keys]
-        return Suspect(name, ranges=ranges)
+        return DistrustedDevice(name, ranges=ranges)
 
     addresses = [address for address, key in record.keys.items() if key in signed_keys]
     if name.lower() in inventory.addresses:
@@ -44,4 +44,4 @@ def _describe_node(inventory: Inventory, record: OwnerRecord, name: str) -> Susp
     hosts = [str(address) for address in addresses]
     if name in inventory.guest_nets:
         hosts.append(inventory.guest_nets[name].endpoint.host)
-    return Suspect(name, inventory.nodes.get(name), hosts)
+    return DistrustedDevice(name, inventory.nodes.get(name), hosts)
