@@ -105,7 +105,8 @@ def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noq
 
     web1.run_ok("systemd-run", "--unit=pool", "bash", "-c", "exec 3<>/dev/tcp/db1/5432; sleep 999")
     site.follow("cp mesh.toml good.toml; sed -i 's/^allow = ..web.*/allow = []/; /^must-allow/d' mesh.toml")
-    assert [run_in_ci(site, f"wesher-owner apply --yes --cut-off {name}") for name in ("anna", "web1")] == [1, 0]
+    assert run_in_ci(site, "wesher-owner plan 2>&1 | grep -q 'cut off open connections: web1 to port 5432'") == 0
+    assert run_in_ci(site, "wesher-owner apply --yes") == 0
     assert not connects(web1, "db1", 5432)
     web1.run_ok("systemctl", "stop", "pool")
     site.follow("mv good.toml mesh.toml; wesher-owner apply")

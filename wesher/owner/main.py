@@ -129,7 +129,7 @@ _cut_off: Final = click.option(
     "--cut-off",
     multiple=True,
     metavar="SOURCE",
-    help="Agree to end open connections from this name or address, even this command's own logins.",
+    help="Agree to cut off this command's own logins, if they come from this name or address.",
 )
 _open: Final = click.option(
     "--open",

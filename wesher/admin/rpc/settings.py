@@ -52,7 +52,7 @@ def describe_plan(unit: str, request: GetPlan) -> protocol.Plan:
         return protocol.Plan(present=_list_present_values(differences), warnings=remarks, digest=None)
 
     with _lock_settings(unit) as file:
-        plan = _plan(unit, file, request)
+        plan = _plan(unit, file, request)._replace(own_logins=request.own_logins)
         warnings = (*_describe_rejection(file, plan), *_review(plan, request))
     present = _list_present_values(plan.changes)
     return protocol.Plan(present=present, warnings=warnings, digest=plan.digest, method=_choose_method(plan))
@@ -73,7 +73,7 @@ def _list_present_values(changes: Iterable[Change]) -> protocol.Values:
 def apply(unit: str, request: Apply) -> Done:
     """Apply the plan that the owner has seen. Raises CommandError if the settings have changed since then."""
     with _lock_settings(unit) as file:
-        plan = _plan(unit, file, request)
+        plan = _plan(unit, file, request)._replace(own_logins=request.own_logins)
         if plan.digest != request.digest:
             raise CommandError("its settings have changed since you saw the plan; run the command again")
         if not request.may_restart and _choose_method(plan) is Method.TRIAL:
@@ -142,8 +142,8 @@ def enrol(unit: str, request: Enrol) -> Done:
 
 
 def _review(plan: SettingsPlan, request: GetPlan) -> tuple[str, ...]:
-    """Return the warnings about a plan. Raises CommandError if it would cut off a node, or a connection that the
-    request doesn't name in `cut_off`."""
+    """Return the warnings about a plan. Raises CommandError if it would cut off a node, or one of the owner's
+    logins that the request doesn't name in `cut_off`."""
     if is_closing(plan):
         return tuple(review_closing(plan, request.cut_off))
     non_relays = {name.raw for name in request.non_relays}

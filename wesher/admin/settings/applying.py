@@ -137,9 +137,10 @@ def _restart_on_trial(
     new = plan.options
     daemon = get_daemon(old)
 
-    # The open connections must survive the change, except for gossip and those of guests that are being removed.
+    # The open connections must survive the change, except for gossip and those that are meant to lose their access.
     gossip_port = old.get_text("cluster-port")
     clients = [client for client in list_clients() if str(client.port) != gossip_port]
+    clients = [client for client in clients if plan.protects(client) or not plan.drops_subnet_of(client)]
     guest_nets = [*plan.old_policy.guest_nets, *plan.new_policy.guest_nets]
     if guest_nets:
         clients = leave_out_former_guests(clients, plan.old_policy, plan.new_policy, _find_overlay_addr(daemon))

@@ -2,8 +2,8 @@
 
 An ordinary change is rolled back unless the agent and the other nodes answer afterwards. Here that would let a hung or
 hostile agent, or a laptop that falls asleep, keep a stolen device in. It would also prove nothing, because no access
-rule applies to the packets that a trial sends. Two other things protect the administrator: the open connections are
-reviewed in advance, and wesher-owner checks the paths of its own logins.
+rule applies to the packets that a trial sends. Two other things protect the administrator: wesher-owner checks the
+paths of its own logins, and the node reviews the connections of those in advance.
 """
 
 from __future__ import annotations
@@ -35,13 +35,12 @@ def is_closing(plan: SettingsPlan) -> bool:
         return False
 
     # Only a trial can tell whether a login to this host's address in a subnet depends on the route.
-    dropped_subnets = [route.network for route in plan.settings.routes if route not in plan.options.routes]
-    return not any(client.local in subnet for subnet in dropped_subnets for client in list_clients())
+    return not any(plan.drops_subnet_of(client) and plan.protects(client) for client in list_clients())
 
 
 def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str]:
-    """Yield warnings about the plan. Raises CommandError if it is known to cut off a connection that isn't in
-    `cut_off`."""
+    """Yield warnings about the plan. Raises CommandError if it is known to cut off a connection that the plan
+    `protects`, and whose source isn't in `cut_off`."""
     try:
         yield from review_rules(plan, cut_off, force=False)
     except UnknownConnections:

@@ -54,6 +54,7 @@ from wesher.common.metadata.node import check_room_for_token
 from wesher.common.output.messages import CommandError, NeedsForce, UserError
 from wesher.common.policy.grants import FromGuest, FromNode, Source
 from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import OwnLogin
 from wesher.common.service.instance import OPTIONS_BY_VARIABLE, check_env_text, read_env_file, read_variables
 from wesher.common.service.running_helper import RELOADABLE, find_helper
 from wesher.common.service.systemd import (
@@ -67,6 +68,7 @@ from wesher.common.service.systemd import (
 from wesher.common.state.file import EMPTY_STATE, StateFile
 from wesher.common.state.saved_state import SavedState, StateError
 from wesher.common.wording.advice import update_setup
+from wesher.common.wording.text import abbreviate_list
 from wesher.gateway.guests import Guest, read_guests, read_port
 from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.reload import Reload, plan_reload
@@ -93,6 +95,7 @@ class SettingsPlan(NamedTuple):
     fallback: str | None = None  # an earlier text, if the plan starts from that instead of the file
     reload: Reload | None = None  # if the running helper can take the change without a restart
     edits: Sequence[Change] = ()  # those that root has made in the file, and that aren't in force
+    own_logins: Collection[OwnLogin] | None = None  # of wesher-owner, if that has asked for the change and names them
 
     @property
     def is_running(self) -> bool:
@@ -115,6 +118,15 @@ class SettingsPlan(NamedTuple):
     @property
     def new_policy(self) -> Policy:
         return Policy.of(self.new_settings)
+
+    def protects(self, client: Client) -> bool:
+        """Return whether this connection can stop the change from taking its access away. If wesher-owner has named its
+        own logins, only those can, or whoever is losing access could hold that up."""
+        return self.own_logins is None or OwnLogin(source=client.address, port=client.port) in self.own_logins
+
+    def drops_subnet_of(self, client: Client) -> bool:
+        """Return whether the client is connected to an address in a subnet that this node stops advertising."""
+        return self.old_policy.advertises(client.local) and not self.new_policy.advertises(client.local)
 
     @property
     def turns_filtering_off(self) -> bool:
@@ -225,7 +237,8 @@ def review(
     plan: SettingsPlan, may_relay: Callable[[str], bool], *, force: bool, cut_off: Collection[str] = ()
 ) -> Iterator[str]:
     """Yield warnings about the plan. Unless forced, raise CommandError if it would cut off another node, or an open
-    connection whose source isn't in `cut_off`, by name or address. `may_relay` is as in `find_relay_conflict`."""
+    connection that the plan `protects`, and whose source isn't in `cut_off`, by name or address. `may_relay` is as in
+    `find_relay_conflict`."""
     if plan.changed and plan.is_running and not force:
         _protect_dependents(plan, may_relay)
     unit = "" if plan.service is None else plan.service.settings["Id"]
@@ -236,6 +249,12 @@ def review(
 def review_rules(plan: SettingsPlan, cut_off: Collection[str], *, force: bool) -> Iterator[str]:
     """Like `review`, for the access rules alone."""
     yield from review_first_rules(plan)
+    if plan.is_running and plan.own_logins is not None and plan.settings.routes:
+        stranded = [
+            str(client) for client in list_clients() if plan.drops_subnet_of(client) and not plan.protects(client)
+        ]
+        if stranded:
+            yield f"no longer advertising a subnet may cut off {abbreviate_list(stranded)}"
     if ALLOW in plan.changed and plan.new_policy.is_filtering:
         yield from map(str, find_untrusted_bridges(plan.options.overlay_net.version).values())
         if plan.is_running:
@@ -306,7 +325,8 @@ def _review_access_rules(plan: SettingsPlan, may_cut_off: Collection[str], *, fo
     """Yield warnings about what the new rules would do on the running node.
 
     `may_cut_off` has the names and addresses whose connections the caller agrees to lose. Unless forced, raise
-    CutsConnections if the rules forbid any other open connection, and UnknownConnections if the agent doesn't answer.
+    CutsConnections if the rules forbid any other that the plan `protects`, and UnknownConnections if the agent doesn't
+    answer.
     """
     policy = plan.new_policy
     served_guests = read_guests(read_text(GUESTS_FILE))
@@ -339,14 +359,21 @@ def _review_access_rules(plan: SettingsPlan, may_cut_off: Collection[str], *, fo
         yield f"these rules close listening ports to every other node: {', '.join(closed)}"
 
     connections = _OpenConnections(plan, daemon, overlay_addr, members, served_guests)
-    not_agreed = "" if force else connections.describe_conflicts(ignored=may_cut_off)
+
+    def is_conflict(client: Client) -> bool:
+        return plan.protects(client) and not connections.is_from(client, may_cut_off)
+
+    not_agreed = "" if force else connections.describe_forbidden(is_conflict)
     if not_agreed:
         raise CutsConnections(
             f"these rules would cut off open connections: {not_agreed}; allow them", ", or add --force"
         )
 
-    # The caller accepts the losses, by name or by force, but is still warned of all of them.
-    if forbidden := connections.describe_conflicts(ignored=()):
+    # The caller accepts the losses, but is still told of all of them.
+    forbidden = connections.describe_forbidden(lambda _: True)
+    if forbidden and plan.own_logins is not None:
+        yield f"these rules cut off open connections: {forbidden}"
+    elif forbidden:
         yield f"the rules forbid these open connections, but some may survive until they are closed: {forbidden}"
 
 
@@ -384,17 +411,16 @@ class _OpenConnections:
             self._names_by_address[own_guest.address] = own_guest.name
         self._names_by_address.update(guests_in_file.items())
 
-    def describe_conflicts(self, ignored: Collection[str]) -> str:
-        """List the connections that the new rules forbid, except those whose source is `ignored`, by name or address.
-        Return "" if there are none."""
-        mesh_clients = [client for client in self._mesh_clients if not self._is_from(client, ignored)]
-        clients = [client for client in self._clients if not self._is_from(client, ignored)]
+    def describe_forbidden(self, is_relevant: Callable[[Client], bool]) -> str:
+        """List the relevant connections that the new rules forbid. Return "" if there are none."""
+        mesh_clients = list(filter(is_relevant, self._mesh_clients))
+        clients = list(filter(is_relevant, self._clients))
 
         from_mesh = describe_forbidden(self._policy, self._members, mesh_clients)
         from_own_guests = describe_forbidden_guests(self._policy, self._own_guests, clients, self._overlay_addr)
         return ", ".join(from_mesh + from_own_guests)
 
-    def _is_from(self, client: Client, sources: Collection[str]) -> bool:
+    def is_from(self, client: Client, sources: Collection[str]) -> bool:
         # The address always counts, because the agent could give it a new name every time.
         return self._names_by_address.get(client.address) in sources or str(client.address) in sources
 

@@ -363,14 +363,26 @@ class Join:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OwnLogin:
+    """The address from which wesher-owner has logged in, to this node or any other, and the port at the other end."""
+
+    source: Address
+    port: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class GetPlan:
     """Ask what would change if the node took `values`, which are what the mesh file has for it. `non_relays` are the
-    nodes that the file keeps from relaying. The rules may end the connections from the names and addresses in
-    `cut_off`."""
+    nodes that the file keeps from relaying.
+
+    The node refuses to end one of the `own_logins`, unless `cut_off` has the name or address of its source. If they are
+    None, any open connection may be such a login.
+    """
 
     values: Values
     non_relays: tuple[MemberName, ...] = ()
     cut_off: tuple[Text, ...] = ()
+    own_logins: tuple[OwnLogin, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

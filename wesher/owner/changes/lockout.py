@@ -25,7 +25,7 @@ from wesher.common.node_config.narrowing import Spared, narrow
 from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Source, Target
 from wesher.common.policy.policy import Policy
-from wesher.common.rpc.protocol import Facts, Guest
+from wesher.common.rpc.protocol import Facts, Guest, OwnLogin
 from wesher.common.wording.text import Name
 from wesher.owner.fleet.census import pool_statements
 from wesher.owner.fleet.fleet import Fleet
@@ -58,7 +58,7 @@ class Verdict(NamedTuple):
 
 @dataclass(frozen=True)
 class LockoutCheck:
-    """Checks changes against the logins of a `fleet`, which must have been surveyed with their paths. Call `judge`.
+    """Checks changes against the logins of a `fleet`, which must have been surveyed with their paths.
 
     `cut_off` has the names and addresses from --cut-off, whose logins need no protection.
     """
@@ -81,6 +81,18 @@ class LockoutCheck:
 
         admitted = self._list_dropped_sources(node, wanted.settings)
         return Verdict(Spared(admitted=admitted, guests=list(guests), public_addresses=list(addresses)), lockouts)
+
+    def list_logins(self, node: Facts) -> tuple[OwnLogin, ...]:
+        """Return the logins that a node should protect when it reviews its settings. It knows more than we do about
+        their sources, such as the name of a node that a token has admitted."""
+        logins = list(self._observed_logins)
+        if reported := self.fleet.reported_paths.get(node.name.raw):
+            logins.append(OwnLogin(source=reported.source, port=reported.port))
+        return tuple(dict.fromkeys(logins))
+
+    @cached_property
+    def _observed_logins(self) -> Collection[OwnLogin]:
+        return dict.fromkeys(OwnLogin(source=path.source, port=path.port) for path in self.fleet.login_paths)
 
     def _find_refused_login(self, node: Facts, new: Settings, served: Sequence[Guest]) -> Lockout | None:
         """Return a login that the node would no longer let through with the `new` settings, if there is one.

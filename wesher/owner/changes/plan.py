@@ -79,6 +79,7 @@ class Review:
             values=self.request.values,
             non_relays=self.request.non_relays,
             cut_off=self.request.cut_off,
+            own_logins=self.request.own_logins,
             digest=self.digest or "",
             may_open=may_open,
             may_restart=self.method.restarts,

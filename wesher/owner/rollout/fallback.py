@@ -106,10 +106,11 @@ class Fallback:
         from_file = {variable: value for variable, value in node.settings if variable in node.from_file}
         values = tuple((from_file | new_values).items())
         cut_off = tuple(self.lockout_check.cut_off)  # from --cut-off: the logins that the user is prepared to lose
+        logins = self.lockout_check.list_logins(node)
 
         # With the review's digest, the node refuses the request if it would no longer do what was reviewed.
-        review = host.ask(GetPlan(values=values, cut_off=cut_off), protocol.Plan, TEST_TIMEOUT_S)
-        return Apply(values=values, cut_off=cut_off, digest=review.digest or ""), review
+        review = host.ask(GetPlan(values=values, cut_off=cut_off, own_logins=logins), protocol.Plan, TEST_TIMEOUT_S)
+        return Apply(values=values, cut_off=cut_off, own_logins=logins, digest=review.digest or ""), review
 
     def _plan_node(self, node: Facts) -> NodeChange:
         """Return the node's change of settings. Raises HostError if the interim ones would cut off one of our logins,

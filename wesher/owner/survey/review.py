@@ -15,6 +15,7 @@ from wesher.common.policy.method import Method
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import GetPlan
 from wesher.common.wording.text import Name
+from wesher.owner.changes.lockout import LockoutCheck
 from wesher.owner.changes.plan import IDLE_ASSERTION, Plan, Review, Scope, diff
 from wesher.owner.changes.settings import SettingsChange
 from wesher.owner.fleet.gateways import describe_implied_gains
@@ -105,10 +106,15 @@ def _collect_reviews(session: Session, plan: Plan, names: Collection[str]) -> di
     # Each request also says which nodes may not relay. Some of `fleet.names` come from nodes, which may be hostile, so
     # only well-formed names are passed on.
     non_relays = tuple(Name(name) for name in fleet.names if NAME_PATTERN.fullmatch(name) and not file.may_relay(name))
-    cut_off = tuple(plan.scope.cut_off)
+    lockout_check = LockoutCheck(fleet, plan.scope.cut_off)
     requests = {}
     for name in names:
-        requests[name] = GetPlan(values=tuple(file.select(name).items()), non_relays=non_relays, cut_off=cut_off)
+        requests[name] = GetPlan(
+            values=tuple(file.select(name).items()),
+            non_relays=non_relays,
+            cut_off=tuple(plan.scope.cut_off),
+            own_logins=lockout_check.list_logins(fleet.facts[name]),
+        )
 
     def ask(host: Host) -> protocol.Plan:
         """Return the node's review of its new settings. Raises HostError if it has settings that we can't read."""

@@ -99,7 +99,8 @@ class Node(FakeHost):
     peers: dict[str, str] | None = None  # of the guests' link, by key; None while that is down
     forwarding: Forwarding | None = None
     port: int = 0  # of the guests' link
-    clients: Sequence[clients.Client] = ()
+    other_clients: Sequence[clients.Client] = ()
+    clients: Sequence[clients.Client] = ()  # of the present command's login
     slandered: Sequence[Device] = ()  # the guests that it lies about
     asked_unit: str = _OWN_UNIT  # of the present request; only its own is installed
     restarts: int = 0
@@ -203,6 +204,8 @@ class Node(FakeHost):
         return outcome
 
     def _describe_login(self) -> bytes:
+        if self.ssh_connection:
+            return f"{self.ssh_connection}\n".encode()
         if self.trouble is Trouble.INVENTS_A_LOGIN and self.slandered:
             return f"{self.slandered[0].address} 40000 {self.address} 22\n".encode()
         for login in self.clients:
@@ -496,7 +499,7 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         client.post: lambda _, kind, arguments: _host.node.ask_agent(kind, arguments),
         proof.prove_tunnels: lambda peers, _: {peer.name: proof.Proof(1.0) for peer in peers},
         # Connections, addresses and the host's firewall
-        clients.list_clients: lambda: list(_host.node.clients),
+        clients.list_clients: lambda: [*_host.node.clients, *_host.node.other_clients],
         clients.list_tracked_clients: list,
         clients.list_listening_ports: lambda _: {"tcp": set(), "udp": set()},
         clients.is_outsider: lambda _: False,
