@@ -2,7 +2,8 @@
 
 Messages are written for the default files, as in "run: wesher-owner trust". After `wesher-owner -f staging.toml plan`,
 that command would trust another file, so terminal.py passes everything that it prints through `adapt_commands`. Like
-the locale, the options apply to the whole process.
+the locale, the options apply to the whole process. Colleagues have their own keys, so a command that is meant for one
+of them comes from `word_for_colleague`.
 
 A message still quotes its own arguments, with `shlex.quote` or `Name.argument`. A command for a node starts with
 `sudo wesher`, and `Login.adapt_commands` adds the node's instance.
@@ -15,9 +16,9 @@ import shlex
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-_COMMAND: Final = re.compile(
-    r"(?P<for_colleague>\bhave (?!the owner\b)[a-z ]{1,40} run(?:: | `))?(?<![\w./-])wesher-owner (?P<verb>[a-z]+)\b"
-)
+_COMMAND: Final = re.compile(r"(?<![\w./-])wesher-owner (?P<verb>[a-z]+)\b")
+
+DEFAULT_MESH_FILE: Final = "mesh.toml"
 
 
 class Invocation(NamedTuple):
@@ -28,10 +29,7 @@ class Invocation(NamedTuple):
     key_file: str | None = None
 
     def adapt_commands(self, text: str) -> str:
-        """Add --file and --key to each command in `text`. Doing that twice changes nothing more.
-
-        Colleagues have their own keys, so a command gets no --key after words such as "have them run".
-        """
+        """Add --file and --key to each command in `text` that has neither."""
         if "wesher-owner" not in text:  # as in nearly every cell of a table; the search below is much slower
             return text
 
@@ -42,11 +40,18 @@ class Invocation(NamedTuple):
             words = ["wesher-owner"]
             if self.mesh_file:
                 words += ["--file", self.mesh_file]
-            if self.key_file and not match["for_colleague"]:
+            if self.key_file:
                 words += ["--key", self.key_file]
-            return (match["for_colleague"] or "") + shlex.join([*words, match["verb"]])
+            return shlex.join([*words, match["verb"]])
 
         return _COMMAND.sub(add_options, text)
+
+    def word_for_colleague(self, verb: str) -> str:
+        """Return the command without the user's --key. If the user has passed any option, it has --file, which keeps
+        `adapt_commands` from adding that key."""
+        if not self.mesh_file and not self.key_file:
+            return f"wesher-owner {verb}"
+        return f"wesher-owner --file {shlex.quote(self.mesh_file or DEFAULT_MESH_FILE)} {verb}"
 
 
 _invocation = Invocation()
@@ -59,3 +64,7 @@ def set_invocation(invocation: Invocation) -> None:
 
 def adapt_commands(text: str) -> str:
     return _invocation.adapt_commands(text)
+
+
+def word_for_colleague(verb: str) -> str:
+    return _invocation.word_for_colleague(verb)

@@ -26,7 +26,7 @@ from wesher.common.mesh_file.guests import check_guest_name, parse_guest_endpoin
 from wesher.common.mesh_file.inventory import check_node_name
 from wesher.common.mesh_file.syntax import MAX_FILE_BYTES, decode_mesh_file, parse_toml
 from wesher.common.output.messages import UserError
-from wesher.owner.invocation import Invocation, set_invocation
+from wesher.owner.invocation import DEFAULT_MESH_FILE, Invocation, set_invocation
 from wesher.version import VERSION
 
 if TYPE_CHECKING:
@@ -234,7 +234,7 @@ def _find_key_path(key_option: str | None) -> str:
     "path",
     metavar="FILE",
     type=click.Path(),
-    default="mesh.toml",
+    default=DEFAULT_MESH_FILE,
     envvar="WESHER_MESH_FILE",
     show_default=True,
     show_envvar=True,

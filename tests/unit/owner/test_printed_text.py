@@ -44,7 +44,6 @@ def test_the_printed_fix_trusts_the_file_in_use(
     ("text", "expected"),
     [
         ("run `wesher-owner trust`", "run `wesher-owner --file 'my staging.toml' --key keys/anna trust`"),
-        ("have them run: wesher-owner trust", "have them run: wesher-owner --file 'my staging.toml' trust"),
         ("this wesher-owner cannot read it", "this wesher-owner cannot read it"),
         ("wesher-owner: error: apply", "wesher-owner: error: apply"),
     ],
@@ -53,6 +52,19 @@ def test_only_commands_get_the_options_and_only_once(text: str, expected: str) -
     assert STAGING.adapt_commands(text) == expected
     assert STAGING.adapt_commands(expected) == expected
     assert Invocation(STAGING.verbs).adapt_commands(text) == text
+
+
+@pytest.mark.parametrize(
+    ("invocation", "expected"),
+    [
+        (STAGING, "wesher-owner --file 'my staging.toml' trust"),
+        (STAGING._replace(mesh_file=None), "wesher-owner --file mesh.toml trust"),
+        (Invocation(STAGING.verbs), "wesher-owner trust"),
+    ],
+)
+def test_a_colleagues_command_gets_no_key_whatever_words_precede_it(invocation: Invocation, expected: str) -> None:
+    text = f"ask Bob for: {invocation.word_for_colleague('trust')}"
+    assert invocation.adapt_commands(text) == f"ask Bob for: {expected}"
 
 
 def test_commands_in_json_get_the_options(capsys: pytest.CaptureFixture[str]) -> None:

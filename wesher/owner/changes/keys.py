@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from wesher.owner.fleet.census import find_approved_keys
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.guests import find_missing_key
+from wesher.owner.invocation import word_for_colleague
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,8 +53,8 @@ def plan_key_delivery(fleet: Fleet, name: str, new_keys: Collection[bytes]) -> K
     can_be_fetched = fleet.own.is_owner and may_fetch and key in keys_on_nodes
     if not has_local_copy and not can_be_fetched:
         obstacle = (
-            "this computer has no copy of it; have an owner who has one run `wesher-owner apply` or, if none has, "
-            f"run: wesher-owner guest new-key {name}"
+            f"this computer has no copy of it; have an owner who has one run `{word_for_colleague('apply')}` or, if "
+            f"none has, run: wesher-owner guest new-key {name}"
         )
         return KeyDelivery(public_key=key, may_fetch=may_fetch, obstacle=obstacle)
     return KeyDelivery(public_key=key, may_fetch=may_fetch, recipient=approved[name])

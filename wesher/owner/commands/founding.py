@@ -21,6 +21,7 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.fleet import census
 from wesher.owner.fleet.census import pool_statements
+from wesher.owner.invocation import word_for_colleague
 from wesher.owner.local.editor import Edit, Editor
 from wesher.owner.local.project import Project, list_logins, parse_hosts, write_logins
 from wesher.owner.remote.session import check_name
@@ -139,8 +140,8 @@ def _collect_owners(project: Project, inventory: Inventory, nodes: Mapping[str, 
     for holder, owner_keys in owners_by_holder.items():
         if owner_keys and own_key not in owner_keys:
             raise CommandError(
-                f"{holder} already has a different owner; have them run `wesher-owner owners add` or, if their key is "
-                "lost, see: wesher-owner owners replace --help"
+                f"{holder} already has a different owner; have them run `{word_for_colleague('owners add')}` or, if "
+                "their key is lost, see: wesher-owner owners replace --help"
             )
 
     reporters: dict[OwnerEntry, str] = {}  # for each of the other owners, a node that has them

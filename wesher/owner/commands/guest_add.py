@@ -49,6 +49,7 @@ from wesher.owner.fleet.drift import predict_settings
 from wesher.owner.fleet.fleet import Fleet, OwnRecords
 from wesher.owner.fleet.gateways import describe_implied_gains
 from wesher.owner.fleet.guests import can_have_guests, find_expiry_problem
+from wesher.owner.invocation import word_for_colleague
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, list_logins, select_logins
@@ -422,7 +423,8 @@ class _Addition:
             has_private_key_in_memory = draft.guest_net.key and keys.is_held(draft.guest_net.key)
             if has_private_key_in_memory and not is_owner:
                 terminal.warn(
-                    f"only an owner can keep a copy of the guest-key of {draft.hub}; have one run: wesher-owner apply"
+                    f"only an owner can keep a copy of the guest-key of {draft.hub}; have one run: "
+                    f"{word_for_colleague('apply')}"
                 )
 
     def _save(self, drafts: Sequence[_Draft], configurations: Mapping[str, str]) -> None:

@@ -29,6 +29,7 @@ from wesher.common.mesh_file.syntax import MAX_FILE_BYTES, decode_mesh_file
 from wesher.common.output.messages import CommandError
 from wesher.common.wording.text import Name
 from wesher.owner import terminal
+from wesher.owner.invocation import word_for_colleague
 from wesher.owner.local.editor import Edit, Editor, edit_text
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.repository import is_in_repository, is_linked_in_repository
@@ -129,7 +130,7 @@ class Project:
 
         message = f"updated {self.path}; commit it"
         if self._has_other_owners(file.inventory) and any(list_untrusted(before, file.inventory)):
-            message += ", and have your colleagues run: wesher-owner trust"
+            message += f", and have your colleagues run: {word_for_colleague('trust')}"
         terminal.say(message)
 
     def _has_other_owners(self, inventory: Inventory) -> bool:

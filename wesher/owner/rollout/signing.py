@@ -22,6 +22,7 @@ from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.fleet.census import chain_members, pool_statements
+from wesher.owner.invocation import word_for_colleague
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
@@ -50,8 +51,8 @@ def check_is_owner(key: OwnerKey, inventory: Inventory) -> None:
     require_net(inventory)
     if key.read_public().key not in inventory.owner_keys:
         raise CommandError(
-            f"{key.path}.pub is not among the owners in the mesh file; have one of them run `wesher-owner owners add` "
-            "with it, or pass another --key"
+            f"{key.path}.pub is not among the owners in the mesh file; have one of them run "
+            f"`{word_for_colleague('owners add')}` with it, or pass another --key"
         )
 
 
