@@ -7,7 +7,6 @@ import socket
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from typing import Final
 
 import pytest
 
@@ -16,19 +15,13 @@ from tests.e2e.test_served_guests import ANNA, BOB, SERVE, Scene, ask, hub, rece
 from tests.lab import Node, until, wesher_command
 from tests.lab.datagrams import open_socket
 from tests.lab.faults import expect_cause
-from tests.lab.guests import FILE, LINK, look_up
-from wesher.common.rpc.protocol import GetFacts, Refusal, ServeGuests
+from tests.lab.guests import LINK, look_up
+from wesher.common.rpc.protocol import GetFacts, ServeGuests
 from wesher.common.wording.faults import Fault
 
 __all__ = ["hub", "served"]
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
-
-_NFT_WITHOUT_TIME: Final = b"""#!/bin/sh
-commands=$(cat)
-case $commands in *"meta time"*) echo "Error: syntax error, unexpected string" >&2; exit 1;; esac
-echo "$commands" | /run/real-nft "$@"
-"""
 
 
 def serve_anna_until(expires_at: float) -> ServeGuests:
@@ -109,16 +102,3 @@ def test_the_expiry_outlives_the_link_and_the_firewall(served: Scene) -> None:
     assert not anna.ping(target)
     until(lambda: ask(hub, GetFacts()).guests[0].last_handshake_s is not None, 20, "its handshake succeeds")
     assert send(anna, database, target) is None
-
-
-def test_a_hub_whose_nft_cannot_compare_the_time_says_so_and_keeps_its_guests(hub: Node) -> None:
-    tell(hub, SERVE)
-    assert ask(hub, GetFacts()).can_expire_guests
-    before = hub.read(FILE)
-    hub.write("/run/old-nft", _NFT_WITHOUT_TIME, 0o755)
-    hub.run("sh", "-ec", 'nft=$(command -v nft); cp "$nft" /run/real-nft; mount --bind /run/old-nft "$nft"')
-
-    assert not ask(hub, GetFacts()).can_expire_guests
-    assert isinstance(ask(hub, serve_anna_until(time.time() + 3600)), Refusal)
-    assert hub.read(FILE) == before
-    tell(hub, replace(SERVE, guests=(BOB,)))

@@ -250,11 +250,6 @@ def build_table_removal(version: int) -> str:
     return f"table {name}\ndelete table {name}\n"
 
 
-def build_expiry_test() -> str:
-    """Return commands that nft only accepts if both it and the kernel can let guests expire."""
-    return f"table ip {TABLE} {{\n  chain expiry_test {{\n    {_match_time_from(1)} drop\n  }}\n}}\n"
-
-
 def get_family(version: int) -> str:
     """Return the name of this IP version in nftables."""
     return "ip" if version == 4 else "ip6"

@@ -27,8 +27,8 @@ from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
 from wesher.gateway import interlock, state
 from wesher.gateway.exits import Exits, find_translated, read_other_addresses, read_uplinks
-from wesher.gateway.rules import Forwarding, Table, build_expiry_test, build_table, get_family
-from wesher.gateway.tables import Tables, list_active_chains, run_nft
+from wesher.gateway.rules import Forwarding, Table, build_table, get_family
+from wesher.gateway.tables import Tables, list_active_chains
 from wesher.warden.dumps import read_links
 
 VERSIONS: Final = (4, 6)
@@ -223,15 +223,6 @@ def _covers(element: str, network: Network) -> bool:
         return False
     highest = ip_network(last or first)[-1]
     return int(network[-1]) <= int(highest)
-
-
-def can_expire_guests() -> bool:
-    """Return whether nft and the kernel can compare the time. The kernel checks the rule, but doesn't keep it."""
-    try:
-        run_nft("--check", "-f", "-", commands=build_expiry_test())
-    except UserError:
-        return False
-    return True
 
 
 def _set_forwarding(version: int, value: int) -> None:

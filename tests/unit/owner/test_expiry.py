@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from typing import Any, Final
@@ -16,7 +16,7 @@ from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import FakeHost, make_key
 from wesher.common.admission.encoding import encode_key
 from wesher.common.host import clock
-from wesher.common.rpc.protocol import Facts, Refusal, encode
+from wesher.common.rpc.protocol import Refusal, encode
 from wesher.owner.process import Outcome
 
 DAY_S: Final = 86400
@@ -47,17 +47,6 @@ class Office:
 
     def read_json(self, words: str) -> Any:
         return json.loads(self.desk.run(f"{words} --json").out)
-
-    def downgrade_hub(self) -> None:
-        """Boot the hub into a kernel that can't expire guests. At worst, it then serves them without a limit."""
-
-        def answer_as_older(answer: object) -> object:
-            self.hub1.guests = [replace(guest, expires_at=None) for guest in self.hub1.guests]
-            if isinstance(answer, Facts):
-                return replace(answer, guests=tuple(self.hub1.guests), can_expire_guests=False, clock_skew_s=0)
-            return answer
-
-        self.hub1.lie = answer_as_older
 
 
 @pytest.fixture
@@ -165,13 +154,10 @@ def test_the_guest_that_carries_a_login_only_expires_earlier_if_it_is_named(offi
     assert office.list_served()["carl"] == datetime.fromisoformat(expires).timestamp()
 
 
-@pytest.fixture(params=["an old kernel", "a slow clock"])
-def unreliable(office: Office, request: pytest.FixtureRequest) -> Office:
-    """The hub would serve carl for too long."""
-    if request.param == "an old kernel":
-        office.downgrade_hub()
-    else:
-        office.hub1.clock_lag_s = 30 * DAY_S
+@pytest.fixture
+def unreliable(office: Office) -> Office:
+    """The hub's clock is slow, so it would serve carl for too long."""
+    office.hub1.clock_lag_s = 30 * DAY_S
     return office
 
 

@@ -125,7 +125,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         guests_problem=guest_facts.problem,
         guest_link_age_s=guest_facts.link_age_s,
         missing_guest_programs=missing_guest_programs,
-        can_expire_guests=guest_facts.can_expire,
+        can_expire_guests=True,
         separates_subnets=not has_old_helper,
         addresses=tuple(sorted(addresses, key=int)),
         exit_filter=exit_filter,

@@ -59,7 +59,6 @@ from wesher.gateway.guests import (
     remove_peers,
     replace_private_key,
 )
-from wesher.gateway.system import can_expire_guests
 from wesher.launcher.approved_name import read_private_key
 from wesher.launcher.wireguard.link import check_port
 
@@ -72,7 +71,6 @@ class GuestFacts(NamedTuple):
     retired: Retired = Retired()
     known: tuple[KnownGuest, ...] = ()
     problem: str = ""
-    can_expire: bool = True  # only tested once there is a link, since nft may have to load a module
     link_age_s: int | None = None
 
 
@@ -91,7 +89,6 @@ def gather_guest_facts(unit: str) -> GuestFacts:
             return facts
 
         # Add the facts in steps, so that an error keeps those of the earlier steps.
-        facts = facts._replace(can_expire=can_expire_guests())
         facts = facts._replace(guests=tuple(_describe_guests(text)), link_age_s=guest_link.measure_age_s())
         return facts._replace(interface=_describe_interface(text))
     except (UserError, ValueError, OSError) as error:
@@ -228,9 +225,6 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
             guest_link.require_unclaimed(text)  # raises if the other mesh is still using the link
         _check_request(request, instance)
         guest_link.require_programs()
-        # An expiry that nft can't load would leave this host without any of its rules at the next boot.
-        if any(guest.expires_at is not None for guest in request.guests) and not can_expire_guests():
-            raise CommandError("guests cannot expire here, which takes nftables 0.9.3 and Linux 5.4; upgrade this host")
 
         present_guests = read_guests(old_text)
         wanted_guests = list(_convert_guests(request, daemon, present_guests))

@@ -22,7 +22,6 @@ class Hub:
     key           the public guest-key, which a former hub keeps until another node has taken it over
     is_in_force   False if the interface is down, or a change to it was interrupted
     is_interim    whether this is for the time in which other nodes may still have their old rules
-    can_expire    whether the node's kernel and nftables can make guests expire
     """
 
     net: Network | None = None
@@ -32,7 +31,6 @@ class Hub:
     key: bytes | None = None
     is_in_force: bool = True
     is_interim: bool = False
-    can_expire: bool = True
 
     def matches(self, wanted: Hub) -> bool:
         """Return whether a node that reports this hub has the `wanted` one."""
@@ -66,7 +64,7 @@ class NodeConfig:
 def read_config(facts: Facts) -> NodeConfig:
     """Return what a node has now, according to its own `facts`."""
     # If its interface can't be read, the node may still report guests, and it must be possible to cut those off.
-    hub = Hub(guests=tuple(guest for guest in facts.guests if guest.is_from_file), can_expire=facts.can_expire_guests)
+    hub = Hub(guests=tuple(guest for guest in facts.guests if guest.is_from_file))
 
     interface = facts.guest_interface
     if interface is not None and interface.is_from_file:

@@ -98,7 +98,7 @@ def _narrow_hub(present: Hub, wanted: NodeConfig, spared: Collection[Guest], now
             reach=tuple(dict.fromkeys(intersect(new.reach, old.reach))),
             has_names=old.has_names and (new.has_names or new.has_exit),  # an exit implies names
             has_exit=old.has_exit and new.has_exit,
-            expires_at=choose_earlier(old.expires_at, new.expires_at) if present.can_expire else old.expires_at,
+            expires_at=choose_earlier(old.expires_at, new.expires_at),
         )
         guests.append(guest)
     return replace(present, host=wanted.hub.host, guests=tuple(guests), is_interim=True)

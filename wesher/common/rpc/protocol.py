@@ -274,7 +274,7 @@ class Facts:
     guests_problem: Text = ""  # why the last four fields may be incomplete, with the fix
     guest_link_age_s: int | None = None  # WireGuard remembers no earlier handshake of a guest; None while it is down
     missing_guest_programs: Text = ""  # what has to be installed before it can serve guests, with the command
-    can_expire_guests: bool = False  # its kernel and nftables can enforce `Guest.expires_at`
+    can_expire_guests: bool = False  # only the wesher-owner of 1.0 reads this, and otherwise sends no expiry
     separates_subnets: bool = False  # a rule without a destination opens none of its subnets, unlike in 1.0
     addresses: tuple[Address, ...] = ()  # the host's own, outside this mesh
     exit_filter: ExitFilter | None = None  # None in a container, which serves no guests

@@ -62,11 +62,6 @@ def find_expiry_problem(inventory: Inventory, node: Facts) -> str:
     if not expiring:
         return ""
 
-    if not node.can_expire_guests:
-        return (
-            f"{node.name} cannot make {expiring} expire, which takes nftables 0.9.3 and Linux 5.4; "
-            "upgrade those, or delete the expires line, and revoke the guest when its time is up"
-        )
     if node.clock_skew_s > MAX_CLOCK_SKEW_S:
         return (
             f"the clocks of {node.name} and this computer differ by {format_duration(node.clock_skew_s)}, so "

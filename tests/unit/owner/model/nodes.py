@@ -515,7 +515,6 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         guest_link.start_detached: _ignore,
         guest_link.await_name_server: _ignore,
         guest_link.generate_private_key: lambda: make_guest_key(next(_host.counter)),
-        guest_requests.can_expire_guests: lambda: True,
         guest_requests.read_private_key: lambda *_: bytes(_host.node.private_key),
         guest_requests.check_port: _ignore,
         guest_requests.find_closed_guest_port: _ignore,
