@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from privhelper.wireguard_kernel import KernelDevice
 
 Configuration = dict[str, Any]
-"""JSON from the launcher (wesher/launcher/helper_start.py). Its `descriptors` are the file descriptors by name:
+"""JSON from the launcher (wesher/launcher/helper/helper_start.py). Its `descriptors` are the file descriptors by name:
 
     warden                      the socket on which commands arrive
     routing                     an rtnetlink socket

@@ -1,6 +1,6 @@
 """The nftables table of the access rules (--allow): the members of its sets of nodes, and root's new rules.
 
-The table and its rules come from the launcher (wesher/launcher/wireguard/access_table.py), along with the netlink
+The table and its rules come from the launcher (wesher/launcher/firewall/access_table.py), along with the netlink
 socket that owns the table, so no other program can change or flush it. Each rule admits the overlay addresses in one
 set. The warden says which addresses those are, but it never sends a rule. Later rules are transactions that root has
 compiled and written to a file, which neither we nor the warden can write.

@@ -185,7 +185,7 @@ class HostsFile:
         A missing further name is no sign of another program, because our own starts and stops leave some out.
 
         `at_exit` marks the last write, which waits for the disk. If it leaves no names, it also removes our lines
-        from the end of the file. Only root removes those in other places (wesher/launcher/hosts_cleanup.py).
+        from the end of the file. Only root removes those in other places (wesher/launcher/names/hosts_cleanup.py).
 
         Raises OSError, with EAGAIN if another process keeps the file locked.
         """

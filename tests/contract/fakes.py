@@ -18,7 +18,7 @@ from privhelper.protocol import Reading
 from tests.lab.keys import public_key_of
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import Backend
-from wesher.launcher.helper_process import encode_greeting
+from wesher.launcher.helper.warden_start import encode_greeting
 from wesher.launcher.wireguard.link import WireGuardLink
 from wesher.warden.host_networks import OwnRoutes
 from wesher.warden.lifetime import TunnelsLost

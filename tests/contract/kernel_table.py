@@ -24,7 +24,7 @@ from wesher.common.config.changes import check_settings
 from wesher.common.config.guests import leave_out_guests
 from wesher.common.config.start_options import build_pinned
 from wesher.common.host.netfilter import NETLINK_NETFILTER
-from wesher.launcher.wireguard.access_table import open_access_table, remove_access_table
+from wesher.launcher.firewall.access_table import open_access_table, remove_access_table
 from wesher.warden.protocol import Peer
 from wesher.warden.rules import list_access_patterns
 

@@ -23,7 +23,7 @@ from privhelper.wireguard_go import UserspaceDevice
 from privhelper.wireguard_kernel import KernelDevice
 from tests.lab.until import bound
 from wesher.common.policy.policy import Policy
-from wesher.launcher.wireguard.access_names import name_set, name_table
+from wesher.launcher.firewall.access_names import name_set, name_table
 from wesher.warden.addressing import MAX_ATTEMPT
 from wesher.warden.helper_client import AccessSets, Device, Fields, Helper, encode_command
 from wesher.warden.options import Pinned

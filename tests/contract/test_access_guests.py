@@ -16,8 +16,8 @@ from wesher.common.config.guests import MAX_GUESTS, GuestAddress, parse_guests
 from wesher.common.config.options import MAX_ACCESS_RULES
 from wesher.common.host import nftables as nft
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
-from wesher.launcher.wireguard import access_table
-from wesher.launcher.wireguard.access_names import name_table
+from wesher.launcher.firewall import access_table
+from wesher.launcher.firewall.access_names import name_table
 from wesher.warden.options import AcceptedSubnet
 
 __all__ = ["bench"]

@@ -21,8 +21,8 @@ from tests.lab.until import bound
 from wesher.common.config.options import parse_access_rules
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
-from wesher.launcher.wireguard.access_names import name_set, name_table
-from wesher.launcher.wireguard.access_table import list_transactions
+from wesher.launcher.firewall.access_names import name_set, name_table
+from wesher.launcher.firewall.access_table import list_transactions
 
 __all__ = ["bench"]
 

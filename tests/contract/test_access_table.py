@@ -27,10 +27,10 @@ from wesher.common.config.options import MAX_ACCESS_RULES, parse_access_rules
 from wesher.common.config.ports import MAX_PORT_RANGES
 from wesher.common.host.nftables import NETLINK_NETFILTER, TableFlag, flush_set
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
+from wesher.launcher.firewall import access_table
+from wesher.launcher.firewall.access_names import name_table
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import load_firewall
-from wesher.launcher.wireguard import access_table
-from wesher.launcher.wireguard.access_names import name_table
 from wesher.warden.addressing import MAX_ATTEMPT, derive
 from wesher.warden.helper_client import AccessSets
 from wesher.warden.options import AcceptedSubnet, Pinned

@@ -18,7 +18,7 @@ from tests.lab import until
 from tests.lab.namespaces import Namespaces
 from wesher.launcher.firewall.names import name_owned_table
 from wesher.launcher.firewall.tables import restore_lasting_copy
-from wesher.launcher.wireguard.blocking import block_at_boot
+from wesher.launcher.routing.blocking import block_at_boot
 from wesher.warden.host_networks import find_own_routes, read_networks
 from wesher.warden.routes import Routes
 

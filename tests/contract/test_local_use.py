@@ -13,8 +13,8 @@ import pytest
 from tests.contract.subnet_scene import TCP, UDP, Scene, scene
 from tests.lab import until
 from wesher.common.output.messages import CommandError
-from wesher.launcher.wireguard import local_use
-from wesher.launcher.wireguard.local_use import begin_use, end_use, list_parts_in_use
+from wesher.launcher.routing import local_use
+from wesher.launcher.routing.local_use import begin_use, end_use, list_parts_in_use
 
 __all__ = ["scene"]
 

@@ -12,8 +12,8 @@ import pytest
 
 from privhelper.bounds import Address
 from tests.contract.machine import NamespaceMachine
-from wesher.launcher.wireguard import overlaps
-from wesher.launcher.wireguard.blocking import block_at_boot
+from wesher.launcher.routing import overlaps
+from wesher.launcher.routing.blocking import block_at_boot
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.warden.options import AcceptedSubnet, Pinned
 from wesher.warden.routes import Routes

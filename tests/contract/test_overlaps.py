@@ -12,9 +12,9 @@ import pytest
 from tests.contract.machine import NamespaceMachine
 from wesher.admin.settings.clients import Client, find_route
 from wesher.common.host.addresses import find_source_address
+from wesher.launcher.routing.overlaps import SubnetSettings, find_overlaps
+from wesher.launcher.routing.route_probes import remove_probe_exemptions
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
-from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
-from wesher.launcher.wireguard.route_probes import remove_probe_exemptions
 from wesher.warden.host_networks import find_own_routes, read_networks
 from wesher.warden.options import AcceptedSubnet, Pinned
 from wesher.warden.routes import Routes

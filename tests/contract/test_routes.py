@@ -30,12 +30,12 @@ from tests.contract.machine import NamespaceMachine
 from tests.contract.served_helper import make_bounds, make_commands, serve_in_thread
 from tests.lab import until
 from wesher.common.host.wireguard import Backend
+from wesher.launcher.helper.inheritance import Inheritance, take_inheritance
+from wesher.launcher.routing.blocking import block_at_boot, block_subnets
+from wesher.launcher.routing.notifications import subscribe_to_changes
+from wesher.launcher.routing.unblocking import remove_former_subnets, unblock_addresses
 from wesher.launcher.wireguard import link as links
-from wesher.launcher.wireguard.blocking import block_at_boot, block_subnets
-from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link
-from wesher.launcher.wireguard.notifications import subscribe_to_changes
-from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 from wesher.warden.dumps import HostLink
 from wesher.warden.helper_client import RemoteRouting
 from wesher.warden.host_networks import Host, instance_number, read_networks

@@ -29,7 +29,7 @@ PORTS: Final = (80, 443)
 PATCHED_SET: Final = """
 import os, runpy, sys
 from wesher.common.host import nftables as nft
-from wesher.launcher import reload
+from wesher.launcher.helper import reload
 
 def spoil(*arguments, list_transactions=reload.list_transactions):
     *preparation, switch = list_transactions(*arguments)

@@ -37,8 +37,8 @@ from wesher.common.service.instance import Instance, read_env_file, read_variabl
 from wesher.common.state.file import StateFile
 from wesher.gateway import guests
 from wesher.gateway.exit_filter import format_exit_filter, parse_exit_filter
-from wesher.launcher import keys
-from wesher.launcher.node_name import RecordedName, read_record
+from wesher.launcher.identity import keys
+from wesher.launcher.identity.node_name import RecordedName, read_record
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.key_copies import KeyCopies, derive_public_key
 from wesher.owner.local.trust import TrustFile, list_untrusted

@@ -12,7 +12,7 @@ from typing import Any, Final
 from privhelper.bounds import SUBNET_TABLE
 from tests.lab import Node
 from tests.lab.mesh import INTERFACE, managed_names
-from wesher.launcher.wireguard.access_names import name_table
+from wesher.launcher.firewall.access_names import name_table
 
 LISTINGS: Final = {
     "links": "ip -j -d link",

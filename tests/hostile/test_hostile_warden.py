@@ -44,7 +44,7 @@ from tests.lab.backends import USERSPACE
 from tests.lab.mesh import INTERFACE
 from tests.lab.processes import capabilities, proc_status
 from tests.lab.requirements import needs_lasting_tables
-from wesher.launcher.wireguard.access_names import name_table
+from wesher.launcher.firewall.access_names import name_table
 from wesher.warden.helper_client import Fields, encode_command, encode_network, list_rule_fields
 
 pytestmark = [pytest.mark.root, needs_lasting_tables]

@@ -20,7 +20,7 @@ from tests.lab.keys import public_key_of
 from tests.lab.mesh import INTERFACE
 from tests.lab.owner import Owner
 from wesher.agent.helper.client import PinnedPolicy, encode_request
-from wesher.launcher.keys import NodeKeys
+from wesher.launcher.identity.keys import NodeKeys
 from wesher.warden.owner import PROOF, Proof
 from wesher.warden.protocol import Op, Peer, Topic
 from wesher.warden.rules import PeerVerdict

@@ -27,7 +27,7 @@ from wesher.common.wire.messages import (
 )
 from wesher.common.wire.packet import decrypt_packet
 from wesher.common.wire.stream import StreamReader
-from wesher.launcher.keys import read_key_file
+from wesher.launcher.identity.keys import read_key_file
 
 _TYPE_NAMES: dict[type, str] = {  # as in the source code of memberlist
     Ping: "ping",

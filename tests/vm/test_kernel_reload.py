@@ -14,7 +14,7 @@ from tests.lab.owned_daemons import OWNER, publish, start_approved
 from tests.vm import services
 from tests.vm.services import AGENT, HELPER, SOCKET, main_pid, run
 from wesher.common.service.systemd import read_command, read_properties
-from wesher.launcher.reload import plan_reload
+from wesher.launcher.helper.reload import plan_reload
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 

@@ -17,7 +17,7 @@ from wesher.admin.control.daemon import Daemon, drop_root
 from wesher.common.output.messages import CommandError
 from wesher.common.waiting import FOREVER, poll
 from wesher.common.wording.text import Name, abbreviate_list, format_duration
-from wesher.launcher.keys import read_key_file
+from wesher.launcher.identity.keys import read_key_file
 
 MAX_NAMES: Final = 5  # per line
 

@@ -44,8 +44,8 @@ _LATE_IMPORTS: Final = (
     "wesher.common.policy.policy",
     "wesher.common.service.running_helper",
     "wesher.gateway.exits",
-    "wesher.launcher.keys",
-    "wesher.launcher.wireguard.overlaps",
+    "wesher.launcher.identity.keys",
+    "wesher.launcher.routing.overlaps",
 )
 """What commands import on demand once they have dropped root. If only root can read it, it is loaded beforehand."""
 

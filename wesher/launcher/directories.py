@@ -22,7 +22,7 @@ from privhelper.hosts import MAX_FILE
 from wesher.common.host.users import DAC_OVERRIDE, Credentials, act_as, has_capability
 from wesher.common.output import messages
 from wesher.common.output.messages import explain_open_error
-from wesher.launcher.hosts_cleanup import RetiredLines
+from wesher.launcher.names.hosts_cleanup import RetiredLines
 from wesher.launcher.spawn import LaunchError
 from wesher.warden.options import Pinned
 

@@ -35,12 +35,14 @@ from wesher.common.output import messages
 from wesher.common.output.messages import fill_standard_descriptors
 from wesher.common.wording.advice import update_setup
 from wesher.common.wording.faults import Fault
-from wesher.launcher import helper_process, sockets, spawn
+from wesher.launcher import sockets, spawn
 from wesher.launcher.directories import open_hosts_file_or_warn
+from wesher.launcher.firewall.access_table import choose_table_flags
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import STORED_FD_NAME, load_firewall
-from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
-from wesher.launcher.keys import NodeKeys, open_node_keys
+from wesher.launcher.helper import warden_start
+from wesher.launcher.helper.arguments import HelperArguments, parse_arguments
+from wesher.launcher.identity.keys import NodeKeys, open_node_keys
 from wesher.launcher.preflight import Preflight, make_start_error
 from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sandbox.prepare import (
@@ -48,7 +50,6 @@ from wesher.launcher.sandbox.prepare import (
 )
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
-from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error
 from wesher.warden.options import Pinned
 from wesher.warden.passed_fds import refuse_passed_fds
@@ -129,8 +130,8 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
 
         wireguard = link_setup.set_up_link(pinned, uapi, node_keys.private_key, keep=True)
 
-    helper_process.exec_helper(
-        helper_process.HelperConfig(
+    warden_start.exec_helper(
+        warden_start.HelperConfig(
             pinned=pinned,
             user=user,
             link=wireguard,

@@ -48,17 +48,18 @@ from wesher.common.host.users import (
 )
 from wesher.common.output import messages
 from wesher.common.output.messages import fill_standard_descriptors
-from wesher.launcher import helper_process
 from wesher.launcher.directories import (
     check_installation_readable,
     hand_over_runtime,
     hand_over_state,
     open_hosts_file_or_warn,
 )
+from wesher.launcher.firewall.access_table import choose_table_flags
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import load_firewall
-from wesher.launcher.helper_process import build_main_environment, exec_python_module
-from wesher.launcher.keys import open_node_keys
+from wesher.launcher.helper import warden_start
+from wesher.launcher.helper.warden_start import build_main_environment, exec_python_module
+from wesher.launcher.identity.keys import open_node_keys
 from wesher.launcher.log_process import start_log_process
 from wesher.launcher.preflight import EXIT_TIMEOUT_S, Preflight, make_start_error
 from wesher.launcher.sandbox.agent import add_sandbox_to_config, prepare_agent_sandbox
@@ -78,7 +79,6 @@ from wesher.launcher.spawn import (
     spawn,
 )
 from wesher.launcher.wireguard import wireguard_go
-from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import try_kernel_wireguard
 from wesher.warden.options import Pinned
 from wesher.warden.passed_fds import refuse_passed_fds
@@ -161,8 +161,8 @@ def launch(plan: LaunchPlan) -> NoReturn:
         from wesher.launcher.wireguard import link_setup  # noqa: PLC0415 - while the other processes start
 
         link = link_setup.set_up_link(plan.pinned, uapi, node_keys.private_key, keep=False)
-        helper_process.exec_helper(
-            helper_process.HelperConfig(
+        warden_start.exec_helper(
+            warden_start.HelperConfig(
                 pinned=plan.pinned,
                 user=plan.helper_user,
                 link=link,
@@ -303,7 +303,7 @@ def _update_recorded_name(plan: LaunchPlan) -> None:
     name, `open_node_keys` records the pinned one."""
     pinned = plan.pinned
     if pinned.owners:
-        from wesher.launcher.approved_name import record_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
+        from wesher.launcher.identity.approved_name import record_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
 
         record_kept_name(
             plan.key_dir, pinned.interface, plan.agent_config.state_file, pinned.owners, pinned.overlay_net

@@ -44,7 +44,7 @@ from wesher.common.host.users import (
 )
 from wesher.common.ipc.control_socket import connect_control_socket
 from wesher.common.output import messages
-from wesher.launcher.keys import BadKeyFile, read_key_file
+from wesher.launcher.identity.keys import BadKeyFile, read_key_file
 from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
 from wesher.launcher.sockets import is_for_overlay, open_gossip_sockets, open_with_metrics
@@ -253,7 +253,7 @@ def _find_kept_name(options: StartOptions) -> str:
     """Return the name that this node keeps because it has been approved (approved_name.py), or "" if there is none."""
     if not options.owner:
         return ""
-    from wesher.launcher.approved_name import find_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
+    from wesher.launcher.identity.approved_name import find_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
 
     state_file = locate_state_file(options.state_dir, options.interface)
     return find_kept_name(options.key_dir, options.interface, state_file, options.owner, options.overlay_net)

@@ -14,11 +14,12 @@ from typing import Final
 from privhelper.routing import ALIAS
 from privhelper.sandbox import NoSandbox
 from wesher.common.wording.faults import Fault
+from wesher.launcher.routing import overlay_check
+from wesher.launcher.routing.dhcp_links import read_dhcp_links
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
-from wesher.launcher.wireguard import overlay_check, wireguard_go
+from wesher.launcher.wireguard import wireguard_go
 from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
-from wesher.launcher.wireguard.dhcp_links import read_dhcp_links
 from wesher.launcher.wireguard.link import is_stale_go_link
 from wesher.warden.host_networks import read_networks, surroundings
 from wesher.warden.options import Pinned

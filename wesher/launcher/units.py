@@ -43,13 +43,13 @@ from wesher.common.service.systemd import (
 from wesher.common.wording.faults import Fault
 from wesher.launcher.directories import remove_names
 from wesher.launcher.firewall.removal import remove_firewall
-from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
-from wesher.launcher.name_removals import count_removal
+from wesher.launcher.helper.arguments import HelperArguments, parse_arguments
+from wesher.launcher.names.held_names import restore_names
+from wesher.launcher.names.removals import count_removal
+from wesher.launcher.routing.blocking import block_at_boot, find_former_interface
+from wesher.launcher.routing.overlaps import SubnetSettings
+from wesher.launcher.routing.unblocking import unblock_as_root
 from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
-from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
-from wesher.launcher.wireguard.held_names import restore_names
-from wesher.launcher.wireguard.overlaps import SubnetSettings
-from wesher.launcher.wireguard.unblocking import unblock_as_root
 from wesher.warden.options import AcceptedSubnet, Pinned
 
 _UNIT_DIRECTORIES: Final = (
@@ -320,7 +320,7 @@ def _update_recorded_name(settings: Settings) -> None:
     key_dir = settings.parse_if_valid("key-dir")
     interface = settings.parse_if_valid("interface")
     if owners and net and key_dir and interface:
-        from wesher.launcher.approved_name import record_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
+        from wesher.launcher.identity.approved_name import record_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
 
         configured = settings.variables.get(NODE_NAME_OPTION.env_var, "")
         record_kept_name(key_dir, interface, settings.state_file, owners, net, configured)

@@ -14,7 +14,7 @@ from wesher.admin.connections.identities import read_own_guests
 from wesher.common.config.settings import Settings
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.service.running_helper import SETTINGS_DIRECTORY
-from wesher.launcher.wireguard.recorded_names import locate_names_record
+from wesher.launcher.names.recorded_names import locate_names_record
 
 
 def find_sources(settings: Settings) -> dict[str, int]:

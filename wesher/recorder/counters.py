@@ -1,7 +1,7 @@
 """The nftables table in which the kernel counts connections. It only watches: none of its rules drops or changes a
 packet, so the access rules work the same with or without it.
 
-It has a chain on either side of the tables that filter, which are those of launcher/wireguard/access_table.py and
+It has a chain on either side of the tables that filter, which are those of launcher/firewall/access_table.py and
 gateway/rules.py. What the first chain has counted and the second hasn't, was refused in between.
 
     stage       counts
@@ -36,7 +36,7 @@ from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import DNS_PORT
 from wesher.common.host import nftables as nft
 from wesher.common.host.nftables import Chain, Hook, RouteKey, State, Status, TableFlag
-from wesher.launcher.wireguard.access_matches import list_own_ports, match_ping, match_reply
+from wesher.launcher.firewall.access_matches import list_own_ports, match_ping, match_reply
 
 MAX_FLOWS_PER_SOURCE: Final = 1024
 """In each stage, between two readings. A set holds 65,535, so it takes many sources to crowd out another."""
@@ -92,7 +92,7 @@ class Counters:
 
     def __init__(self, owner: socket.socket, unit: str) -> None:
         self._netfilter = Netlink(owner)
-        self._table = f"wesher-connections/{unit.replace('@', '.')} "  # for the space, see wireguard/access_names.py
+        self._table = f"wesher-connections/{unit.replace('@', '.')} "  # for the space, see firewall/access_names.py
         self._scope: Scope | None = None
         self._suffix = ""  # of the sets that the kernel is filling
 

@@ -4,7 +4,7 @@ An address is *blocked* before it gets a tunnel or becomes this node's own: from
 tunnel or nowhere (routes.py). No request unblocks it. Only time and the administrator do:
 
     - it has had no tunnel for BLOCKED_FOR_S, or the administrator has configured a network that covers it (`check`)
-    - the administrator leaves the mesh (wesher/launcher/wireguard/unblocking.py)
+    - the administrator leaves the mesh (wesher/launcher/routing/unblocking.py)
 
 `Mesh` keeps several tables. They overlap, because WireGuard's peers outlive a helper, a change can fail halfway, and an
 address and its name outlive their peer.

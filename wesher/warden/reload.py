@@ -3,7 +3,7 @@
 Root writes them to a file that we have inherited read-only, empties the *receipt*, and sends SIGHUP. The agent has no
 part in this: it can write neither file, and a signal is handled before any request.
 
-The rules come as nftables transactions, which root has compiled with the launcher's code (wesher/launcher/reload.py).
+The rules come as nftables transactions, which root has compiled with the launcher's code (launcher/helper/reload.py).
 The helper reads those from the file itself. We tell it when, because only we know the verified name of each peer.
 """
 

@@ -17,7 +17,7 @@ from tempfile import NamedTemporaryFile, _TemporaryFileWrapper
 from typing import Final
 
 from privhelper.hosts import OLD_BANNER, HostsFile, make_banner, parse_names
-from wesher.launcher.hosts_cleanup import RetiredLines
+from wesher.launcher.names.hosts_cleanup import RetiredLines
 
 INTERFACE: Final = "wgoverlay"
 LINES: Final = {ip_address("10.1.2.3"): "node-b", ip_address("fd00::1"): "node-c.mesh.example"}

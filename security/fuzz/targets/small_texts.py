@@ -21,7 +21,7 @@ from wesher.common.dns.files import parse_hosts
 from wesher.common.firewalls.foreign_rules import parse_nft
 from wesher.common.host.deadlines import parse_deadline
 from wesher.common.mesh_file.inventory import OwnerEntry
-from wesher.launcher.keys import _decode_text, _parse_private_key
+from wesher.launcher.identity.keys import _decode_text, _parse_private_key
 from wesher.owner.remote.connection import _parse_proxy_command, _parse_proxy_jump
 from wesher.owner.signing.record import parse_record
 from wesher.warden.resolvers import parse_resolv_conf

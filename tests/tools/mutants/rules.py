@@ -272,7 +272,7 @@ SETS: Final = {
             "tests/unit/warden/test_rules.py",
             "tests/unit/warden/test_schedule.py",
             "tests/unit/warden/test_signatures.py",
-            "tests/unit/launcher/wireguard/test_overlay_check.py",
+            "tests/unit/launcher/routing/test_overlay_check.py",
         ),  # without test_against_a_model.py, because each rule should have a test that explains it
         tables=True,
         excuses={

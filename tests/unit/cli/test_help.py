@@ -14,7 +14,7 @@ import pytest
 from tests.unit.command_line import Run
 from wesher.cli.main import _SECTIONS, cli
 from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, OptionGroup
-from wesher.launcher.helper_arguments import parse_arguments
+from wesher.launcher.helper.arguments import parse_arguments
 
 OPTIONS = {option.name: option for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
 

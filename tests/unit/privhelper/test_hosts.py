@@ -28,10 +28,10 @@ from privhelper.bounds import Address
 from privhelper.hosts import MAX_FILE, make_banner, parse_names
 from tests.contract.served_helper import InlineHelper, make_bounds, make_commands
 from tests.unit.warden.helper_with_fakes import PINNED
-from wesher.launcher import hosts_cleanup
 from wesher.launcher.directories import HostsFileUnavailable, open_hosts_file
-from wesher.launcher.helper_process import _remove_go_wesher_names
-from wesher.launcher.hosts_cleanup import RetiredLines
+from wesher.launcher.helper.warden_start import _remove_go_wesher_names
+from wesher.launcher.names import hosts_cleanup
+from wesher.launcher.names.hosts_cleanup import RetiredLines
 from wesher.warden.helper_client import RemoteHostsFile
 from wesher.warden.hosts import ManagedHosts, identify
 

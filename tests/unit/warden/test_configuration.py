@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from privhelper.sandbox import Sandbox
 from tests.unit.warden.strategies import addresses, keys, pinned, printable
 from wesher.common.config.options import LOG_LEVELS
-from wesher.launcher.helper_process import encode_configuration
+from wesher.launcher.helper.warden_start import encode_configuration
 from wesher.warden.configuration import Configuration
 from wesher.warden.log import Log
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from tests.contract.fakes import FakeHosts
 from tests.unit.warden.helper_with_fakes import OWNED, A, B, by_token, signed
-from wesher.launcher.wireguard.blocking import _parse_addresses
+from wesher.launcher.routing.blocking import _parse_addresses
 from wesher.warden import record as module
 from wesher.warden.addressing import MAX_NAME
 from wesher.warden.names import Names

@@ -20,8 +20,8 @@ from tests.unit.warden.helper_with_fakes import OWNED, OWNER, A, Helper, signed
 from tests.unit.warden.server_in_thread import Start
 from wesher.agent.helper.client import PinnedPolicy
 from wesher.common.config.options import parse_access_rules
-from wesher.launcher import reload
-from wesher.launcher.helper_arguments import read_arguments
+from wesher.launcher.helper import reload
+from wesher.launcher.helper.arguments import read_arguments
 from wesher.warden.log import Log
 from wesher.warden.protocol import Event, Op, Topic
 from wesher.warden.reload import Reloader

@@ -18,7 +18,7 @@ from wesher.common.service.running_helper import ConfiguredSettings
 from wesher.common.wording.text import Name
 from wesher.gateway.exits import read_other_addresses
 from wesher.gateway.roster import Roster, read_roster
-from wesher.launcher.wireguard.recorded_names import read_recorded_names
+from wesher.launcher.names.recorded_names import read_recorded_names
 
 
 class Identity(NamedTuple):

@@ -42,8 +42,8 @@ from wesher.common.wording.advice import adapt_commands, update_setup
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name
 from wesher.gateway.guests import read_link
-from wesher.launcher.name_removals import find_repeated_removals
-from wesher.launcher.wireguard.overlaps import find_diverted_own_addresses, find_diverted_subnets
+from wesher.launcher.names.removals import find_repeated_removals
+from wesher.launcher.routing.overlaps import find_diverted_own_addresses, find_diverted_subnets
 
 _SYMPTOMS_OF_CLOSED_PORTS: Final = (
     Fault.CLOSED_HERE,

@@ -48,8 +48,8 @@ from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.gateway.exits import read_exits
+from wesher.launcher.firewall.trusted_links import find_untrusted_bridges
 from wesher.launcher.wireguard.link import find_route_interface, find_rules_in_front
-from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
 
 MAX_EXAMINED_PEERS: Final = 4
 """How many peers `wesher status --check` examines, all at once. More would be too slow for monitoring."""

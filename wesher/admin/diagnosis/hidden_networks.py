@@ -11,8 +11,8 @@ from wesher.admin.control.answers import NodeStatus
 from wesher.common.wording.advice import adapt_commands
 from wesher.common.wording.faults import Diagnosis
 from wesher.common.wording.text import Name
-from wesher.launcher.wireguard.local_use import list_accepted_subnets
-from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps, find_users_route
+from wesher.launcher.routing.local_use import list_accepted_subnets
+from wesher.launcher.routing.overlaps import SubnetSettings, find_overlaps, find_users_route
 
 
 class Overlaps(NamedTuple):

@@ -17,8 +17,8 @@ from wesher.admin.diagnosis.targets import split_port
 from wesher.common.host.addresses import find_guest_interfaces, is_of_this_host
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.gateway.exits import find_route
-from wesher.launcher.wireguard.local_use import list_parts_in_use
-from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, is_trusted
+from wesher.launcher.firewall.trusted_links import TRUSTED_GROUP, is_trusted
+from wesher.launcher.routing.local_use import list_parts_in_use
 from wesher.warden.rules import covers
 
 

@@ -37,7 +37,7 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
     """Fill in the key file for a revoked node, or the approve command for an unapproved one. Others are unchanged."""
     settings = daemon.settings
     if problem.fault is Fault.KEY_REVOKED_HERE:
-        from wesher.launcher.keys import locate_node_key  # noqa: PLC0415 - loads much of the launcher
+        from wesher.launcher.identity.keys import locate_node_key  # noqa: PLC0415 - loads much of the launcher
 
         file = settings.find("key-file") or locate_node_key(settings.get_text("key-dir"), daemon.interface)
         return Fault.KEY_REVOKED_IN_FILE(file=shlex.quote(file))

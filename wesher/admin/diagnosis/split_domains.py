@@ -38,8 +38,8 @@ from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper_service
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name, abbreviate_list
+from wesher.launcher.names.split_dns import select_tunnelled, select_unrouted
 from wesher.launcher.sandbox.egress import is_confined
-from wesher.launcher.split_dns import select_tunnelled, select_unrouted
 from wesher.warden.rules import covers
 
 if TYPE_CHECKING:

@@ -119,8 +119,8 @@ def _review_subnets(status: NodeStatus) -> Iterator[Finding]:
     if not status.subnets:
         return
     from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415
-    from wesher.launcher.wireguard.local_use import list_parts_in_use  # noqa: PLC0415
-    from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps  # noqa: PLC0415
+    from wesher.launcher.routing.local_use import list_parts_in_use  # noqa: PLC0415
+    from wesher.launcher.routing.overlaps import SubnetSettings, find_overlaps  # noqa: PLC0415
 
     update_setup(service=find_helper_service(str(status.node.interface)))  # for the fix
     subnets = SubnetSettings.of_helper(str(status.node.interface))

@@ -38,8 +38,8 @@ from wesher.common.output.messages import CommandError
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name, abbreviate_list
+from wesher.launcher.routing.overlaps import SubnetSettings, find_overlaps, find_users_route, is_direct_allowed
 from wesher.launcher.sandbox.egress import is_confined
-from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps, find_users_route, is_direct_allowed
 
 _ANSWER_TIMEOUT_S: Final = 3.0
 

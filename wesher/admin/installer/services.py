@@ -179,7 +179,7 @@ def stop_everything() -> None:
         _stop_active(*_OTHERS)  # `wesher gateway` starts its watcher again if it has to leave a table
         run_program("systemctl", "reset-failed", *_HELPERS, *_OTHERS)
 
-        from wesher.launcher.domain_handover import forget_all_domains  # noqa: PLC0415 - pyroute2 is slow to import
+        from wesher.launcher.names.domain_handover import forget_all_domains  # noqa: PLC0415 - pyroute2 is slow to import
 
         forget_all_domains()  # a node that never got into the mesh had nothing to leave
 

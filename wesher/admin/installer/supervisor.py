@@ -24,7 +24,7 @@ from wesher.common.host.release import ROOT
 from wesher.common.output.messages import UserError
 from wesher.common.service.systemd import show_unit, systemctl
 from wesher.common.waiting import retry
-from wesher.launcher.wireguard.route_probes import remove_probe_exemptions
+from wesher.launcher.routing.route_probes import remove_probe_exemptions
 
 STEADY_S: Final = 10.0
 """How long a release must work before the owner is asked. Some crashes take a few rounds of gossip."""

@@ -23,9 +23,9 @@ from wesher.common.service.instance import read_variables
 from wesher.common.waiting import retry
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
-from wesher.launcher.approved_name import find_kept_name
-from wesher.launcher.keys import locate_node_key
-from wesher.launcher.node_name import read_recorded_name
+from wesher.launcher.identity.approved_name import find_kept_name
+from wesher.launcher.identity.keys import locate_node_key
+from wesher.launcher.identity.node_name import read_recorded_name
 
 SEARCH_TIMEOUT_S: Final = 30.0  # for the daemon to learn whether this host is a copy
 

@@ -62,7 +62,7 @@ from wesher.common.state.saved_state import SavedNode, SavedState
 from wesher.common.wire.extensions import KeyPhase, KeyRecord
 from wesher.common.wording.advice import adapt_commands, update_setup
 from wesher.common.wording.text import replace_unprintable
-from wesher.launcher.wireguard.blocking import has_record
+from wesher.launcher.routing.blocking import has_record
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ from wesher.common.output.messages import CommandError
 from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper
 from wesher.common.service.systemd import systemctl
+from wesher.launcher.routing.blocking import erase_record
 from wesher.launcher.units import stop_guarding_at_boot
-from wesher.launcher.wireguard.blocking import erase_record
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class NextBoot:
         UserError."""
         if self.service is None or self.service.unit.helper is None or os.geteuid() != 0:
             return False
-        from wesher.launcher.domain_handover import forget_domains  # noqa: PLC0415 - pyroute2 is slow to import
+        from wesher.launcher.names.domain_handover import forget_domains  # noqa: PLC0415 - pyroute2 is slow to import
 
         helper_unit = self.service.unit.helper["Id"].removesuffix(".service")
         systemctl("disable", "--quiet", self.service.name)

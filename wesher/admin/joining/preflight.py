@@ -35,7 +35,7 @@ from wesher.common.state.cluster_keys import ClusterKeys, fingerprint
 from wesher.common.state.saved_state import SavedState
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import abbreviate_list
-from wesher.launcher.keys import read_key_file
+from wesher.launcher.identity.keys import read_key_file
 
 
 @dataclass(frozen=True, slots=True)

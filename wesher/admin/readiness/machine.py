@@ -38,7 +38,7 @@ from wesher.launcher.directories import (
     list_path_prefixes,
     open_hosts_file,
 )
-from wesher.launcher.keys import locate_node_key, read_node_key
+from wesher.launcher.identity.keys import locate_node_key, read_node_key
 from wesher.launcher.plan import find_key_file
 from wesher.launcher.sandbox.prepare import (
     check_kernel_support,

@@ -35,15 +35,15 @@ from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.settings import read_overlays
 from wesher.gateway.system import has_rule_for, is_forwarding
+from wesher.launcher.firewall.access_table import choose_table_flags
+from wesher.launcher.firewall.trusted_links import find_untrusted_bridges
 from wesher.launcher.preflight import Preflight
+from wesher.launcher.routing.overlaps import SubnetSettings, find_overlaps
 from wesher.launcher.sockets import check_cluster_port, open_metrics_socket
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard import wireguard_go
-from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
-from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
-from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
 from wesher.warden.addressing import MAX_ATTEMPT
 from wesher.warden.options import Pinned
 from wesher.warden.rules import own_address

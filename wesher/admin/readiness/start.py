@@ -36,7 +36,7 @@ from wesher.common.state.saved_state import SavedState
 from wesher.common.wire.endpoint import Endpoint, make_endpoint
 from wesher.common.wire.extensions import AddressReport
 from wesher.common.wording.text import Line, format_columns, replace_unprintable
-from wesher.launcher.keys import BadKeyFile
+from wesher.launcher.identity.keys import BadKeyFile
 from wesher.launcher.plan import (
     choose_bind_address,
     choose_users,

@@ -17,7 +17,7 @@ from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.service.running_helper import find_helper
 from wesher.launcher.firewall.removal import remove_firewall
-from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root
+from wesher.launcher.routing.unblocking import describe_blocked, unblock_as_root
 
 
 def leave_mesh(daemon: Daemon) -> list[str]:

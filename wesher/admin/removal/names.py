@@ -15,7 +15,7 @@ from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.waiting import retry
 from wesher.common.wording.advice import get_setup
 from wesher.common.wording.text import Name
-from wesher.launcher.wireguard.held_names import WrittenName, disable_line, erase_from_record, list_written_names
+from wesher.launcher.names.held_names import WrittenName, disable_line, erase_from_record, list_written_names
 
 _TUNNEL_REMOVAL_TIMEOUT_S: Final = 10.0
 

@@ -59,7 +59,7 @@ from wesher.gateway.guests import (
     remove_peers,
     replace_private_key,
 )
-from wesher.launcher.approved_name import read_private_key
+from wesher.launcher.identity.approved_name import read_private_key
 from wesher.launcher.wireguard.link import check_port
 
 

@@ -56,8 +56,8 @@ from wesher.common.rpc.protocol import (
 from wesher.common.waiting import FOREVER, pause, retry
 from wesher.common.wire.envelope import GossipKey
 from wesher.common.wording.text import Name
-from wesher.launcher.approved_name import read_public_key
-from wesher.launcher.keys import NodeKeys, encode_node_key, make_node_key
+from wesher.launcher.identity.approved_name import read_public_key
+from wesher.launcher.identity.keys import NodeKeys, encode_node_key, make_node_key
 from wesher.warden.addressing import derive
 from wesher.warden.owner import certificate_statement, is_signed, revocation_statement
 

@@ -29,7 +29,7 @@ from wesher.common.config.start_options import StartOptions
 from wesher.common.host.signals import ignore_signals
 from wesher.common.mesh_file.parser import ALLOW
 from wesher.common.output.messages import CommandError, UserError
-from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
+from wesher.launcher.routing.overlaps import SubnetSettings, find_overlaps
 
 
 class Outcome(NamedTuple):

@@ -16,9 +16,9 @@ from privhelper.netlink import Netlink, attributes, connect
 from wesher.common.host.addresses import find_source_address, is_of_this_host
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.socket_table import FIRST_EPHEMERAL_PORT, Socket, list_sockets
+from wesher.launcher.firewall.trusted_links import is_trusted
+from wesher.launcher.routing.overlaps import is_answered_on_own_link
 from wesher.launcher.wireguard.link import find_route_interface
-from wesher.launcher.wireguard.overlaps import is_answered_on_own_link
-from wesher.launcher.wireguard.trusted_links import is_trusted
 
 # From <linux/netfilter/nfnetlink_conntrack.h> and <linux/netfilter/nf_conntrack_tcp.h>.
 _GET_CONNECTIONS: Final = 0x101

@@ -21,7 +21,7 @@ from wesher.common.config.options import describe_value
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.narrowing import only_closes
-from wesher.launcher.reload import ReloadFailed
+from wesher.launcher.helper.reload import ReloadFailed
 
 
 def is_closing(plan: SettingsPlan) -> bool:

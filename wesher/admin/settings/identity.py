@@ -39,7 +39,7 @@ from wesher.common.output.messages import CommandError, UserError
 from wesher.common.service.systemd import systemctl
 from wesher.common.waiting import FOREVER, poll
 from wesher.common.wording.text import abbreviate_list
-from wesher.launcher.approved_name import read_public_key
+from wesher.launcher.identity.approved_name import read_public_key
 
 RETIRE_TIMEOUT_S: Final = 600.0
 """How long the guard tries to retire an identity. After a power cut, the network may take a while to come back."""

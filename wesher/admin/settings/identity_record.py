@@ -17,7 +17,7 @@ from wesher.admin.settings.file import SettingsFile
 from wesher.common.host.files import sync_directory, write_file
 from wesher.common.output.messages import CommandError
 from wesher.common.parsing.formats import LaterFormat, StoredFile
-from wesher.launcher.node_name import act_as_owner, record_name
+from wesher.launcher.identity.node_name import act_as_owner, record_name
 
 
 class Identity(NamedTuple):

@@ -1,4 +1,4 @@
-"""Begin, show and end the use of a local network that an accepted subnet hides (launcher/wireguard/local_use.py).
+"""Begin, show and end the use of a local network that an accepted subnet hides (launcher/routing/local_use.py).
 
 Each function returns the lines to print.
 """
@@ -13,7 +13,7 @@ from privhelper.sandbox import NET_ADMIN
 from wesher.common.host.users import has_capability
 from wesher.common.output.messages import CommandError
 from wesher.common.wording.advice import adapt_commands
-from wesher.launcher.wireguard.local_use import begin_use, end_use, list_parts_in_use
+from wesher.launcher.routing.local_use import begin_use, end_use, list_parts_in_use
 
 _NONE_IN_USE: Final = "no local address is in use"
 

@@ -13,8 +13,8 @@ from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import list_hosts_files
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import abbreviate_list
-from wesher.launcher.split_dns import select_tunnelled, select_unrouted
-from wesher.launcher.wireguard.held_names import list_written_names
+from wesher.launcher.names.held_names import list_written_names
+from wesher.launcher.names.split_dns import select_tunnelled, select_unrouted
 
 
 def review_names(old: Settings, new: Settings, own_name: str, unit: str) -> Iterator[str]:

@@ -70,10 +70,10 @@ from wesher.common.state.saved_state import SavedState, StateError
 from wesher.common.wording.advice import update_setup
 from wesher.common.wording.text import abbreviate_list
 from wesher.gateway.guests import Guest, read_guests, read_port
-from wesher.launcher.node_name import read_recorded_name
-from wesher.launcher.reload import Reload, plan_reload
-from wesher.launcher.wireguard.blocking import has_record
-from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
+from wesher.launcher.firewall.trusted_links import find_untrusted_bridges
+from wesher.launcher.helper.reload import Reload, plan_reload
+from wesher.launcher.identity.node_name import read_recorded_name
+from wesher.launcher.routing.blocking import has_record
 
 _DHCP_CLIENT_PORTS: Final = (68, 546)
 

@@ -1,4 +1,4 @@
-"""Change the access rules and the guests of a running node in place, without a restart (launcher/reload.py).
+"""Change the access rules and the guests of a running node in place, without a restart (launcher/helper/reload.py).
 
 Such a change has no trial, which could not tell it from none: no access rule applies to the packets that a trial sends.
 What protects the administrator is the review of the open connections, which comes first (planning.py).
@@ -10,7 +10,7 @@ from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.service import restart, start_guard_if_abandoned
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError
-from wesher.launcher.reload import Reload, ReloadFailed
+from wesher.launcher.helper.reload import Reload, ReloadFailed
 
 
 def change_in_place(unit: str, file: SettingsFile, text: str, reload: Reload) -> None:

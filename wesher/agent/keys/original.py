@@ -1,8 +1,8 @@
 """The search for an original, which keeps a copy of a node's disk from disturbing that node.
 
-With an owner, a node keeps its key and its name when its host gets a new name (launcher/node_name.py). A copy of the
-disk looks exactly the same from the inside, and its first handshake would take over the original's tunnels. So under a
-new host name, the agent sets no peers and answers nobody until it has asked where else its key is in use:
+With an owner, a node keeps its key and its name when its host gets a new name (launcher/identity/node_name.py). A copy
+of the disk looks exactly the same from the inside, and its first handshake would take over the original's tunnels. So
+under a new host name, the agent sets no peers and answers nobody until it has asked where else its key is in use:
 
     the members that answer                      this node
     don't list the key as live                   is the original, and carries on

@@ -23,7 +23,7 @@ from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import NoUnit
 from wesher.common.wording.advice import adapt_commands
-from wesher.launcher.egress_unit import confine_agent
+from wesher.launcher.firewall.egress_unit import confine_agent
 from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
 from wesher.launcher.units import (
     block_known_addresses,
@@ -94,7 +94,7 @@ def verify(unit: str) -> None:
 @click.argument("unit")
 def hold_domains(unit: str) -> None:
     """Block the queries for UNIT's split domains."""
-    from wesher.launcher import domain_handover  # noqa: PLC0415
+    from wesher.launcher.names import domain_handover  # noqa: PLC0415
 
     domain_handover.hold_domains(Instance.of_unit(unit), Settings(os.environ))
 
@@ -103,7 +103,7 @@ def hold_domains(unit: str) -> None:
 @click.argument("unit")
 def keep_domains(unit: str) -> None:
     """Keep UNIT's split domains from other DNS servers."""
-    from wesher.launcher import domain_handover  # noqa: PLC0415
+    from wesher.launcher.names import domain_handover  # noqa: PLC0415
 
     domain_handover.keep_domains(Instance.of_unit(unit), Settings(os.environ))
 
@@ -112,7 +112,7 @@ def keep_domains(unit: str) -> None:
 @click.argument("unit")
 def release_domains(unit: str) -> None:
     """Leave UNIT's split domains to its tunnels."""
-    from wesher.launcher import domain_handover  # noqa: PLC0415
+    from wesher.launcher.names import domain_handover  # noqa: PLC0415
 
     domain_handover.release_domains(Instance.of_unit(unit), Settings(os.environ))
 

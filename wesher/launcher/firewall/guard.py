@@ -44,7 +44,7 @@ from wesher.common.config.guests import GuestAddress, select_guest_nets
 from wesher.common.host import nftables as nft
 from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State
 from wesher.launcher.firewall import answers
-from wesher.launcher.wireguard.trusted_links import (
+from wesher.launcher.firewall.trusted_links import (
     OUTSIDE_PORT_PREFIXES,
     TRUSTED_GROUP,
     TRUSTED_PORT_KINDS,

@@ -1,4 +1,4 @@
-"""The names of the tables in tables.py. Their trailing space has the same purpose as in wireguard/access_names.py."""
+"""The names of the tables in tables.py. Their trailing space has the same purpose as in firewall/access_names.py."""
 
 from __future__ import annotations
 

@@ -33,6 +33,8 @@ from wesher.common.output import messages
 from wesher.common.wording.faults import Fault
 from wesher.launcher.firewall import answers
 from wesher.launcher.firewall import guard as guard_rules
+from wesher.launcher.firewall.access_names import name_table
+from wesher.launcher.firewall.access_table import open_access_table, remove_access_table
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.names import RESTORED_CHAIN, name_lasting_table, name_owned_table
 from wesher.launcher.firewall.removal import delete_copy
@@ -40,8 +42,6 @@ from wesher.launcher.sandbox import egress as egress_rules
 from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sockets import store_socket
 from wesher.launcher.spawn import LaunchError
-from wesher.launcher.wireguard.access_names import name_table
-from wesher.launcher.wireguard.access_table import open_access_table, remove_access_table
 from wesher.warden.service_manager import ServiceManager
 
 STORED_FD_NAME: Final = "access"  # the same socket owns the table of the access rules

@@ -19,8 +19,8 @@ from wesher.admin.settings.identity import Approval, IdentityTrial
 from wesher.admin.settings.identity_record import Identity, IdentityRecord
 from wesher.common.admission.encoding import encode_key
 from wesher.common.output.messages import CommandError
-from wesher.launcher.approved_name import read_public_key
-from wesher.launcher.keys import encode_node_key, make_node_key
+from wesher.launcher.identity.approved_name import read_public_key
+from wesher.launcher.identity.keys import encode_node_key, make_node_key
 
 OLD_KEY, NEW_KEY = (encode_node_key(make_node_key()) for _ in range(2))
 

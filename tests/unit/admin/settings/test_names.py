@@ -11,8 +11,8 @@ from wesher.admin.settings import names
 from wesher.common.config.settings import Settings
 from wesher.common.output.messages import CommandError
 from wesher.common.wording.faults import Fault
-from wesher.launcher import split_dns
-from wesher.launcher.wireguard.held_names import WrittenName
+from wesher.launcher.names import split_dns
+from wesher.launcher.names.held_names import WrittenName
 
 SPLIT = Settings().with_values({"split-dns": "corp=10.1.0.1+10.2.0.1", "accept-routes": "10.1.0.0/16"})
 

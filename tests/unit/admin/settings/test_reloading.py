@@ -19,9 +19,9 @@ from wesher.admin.settings.file import SettingsFile
 from wesher.common.output.messages import CommandError
 from wesher.common.service import running_helper
 from wesher.common.service.running_helper import ConfiguredSettings
-from wesher.launcher import reload
-from wesher.launcher.helper_arguments import read_arguments
-from wesher.launcher.reload import Reload, open_for_helper, plan_reload
+from wesher.launcher.helper import reload
+from wesher.launcher.helper.arguments import read_arguments
+from wesher.launcher.helper.reload import Reload, open_for_helper, plan_reload
 
 SERVICE = "wesher-privhelper"
 OLD = {

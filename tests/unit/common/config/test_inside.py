@@ -6,7 +6,7 @@ import pytest
 
 from wesher.common.config.changes import parse_changes
 from wesher.common.config.options import parse_subnets
-from wesher.launcher.helper_arguments import parse_arguments
+from wesher.launcher.helper.arguments import parse_arguments
 
 ACCEPTED = {"WESHER_NODE_NAME": "box", "WESHER_ACCEPT_ROUTES": "192.168.7.0/24,192.168.1.20/32"}
 

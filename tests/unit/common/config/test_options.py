@@ -30,7 +30,7 @@ from wesher.common.config.options import (
     parse_port,
 )
 from wesher.common.config.start_options import StartOptions, build_pinned
-from wesher.launcher.helper_arguments import parse_arguments
+from wesher.launcher.helper.arguments import parse_arguments
 from wesher.warden.options import AcceptedSubnet, Pinned
 from wesher.warden.protocol import Op, Topic
 

@@ -27,7 +27,7 @@ from wesher.common.wire.envelope import Envelope, GossipKey, measure_overhead
 from wesher.common.wire.errors import WireError
 from wesher.common.wire.extensions import SignedStatement, encode_statements
 from wesher.common.wire.messages import Ack, Ping
-from wesher.launcher.keys import NodeKeys
+from wesher.launcher.identity.keys import NodeKeys
 from wesher.warden.rules import _LOW_ORDER
 
 PAGE = Path(__file__).parents[4] / "docs" / "internals" / "envelopes.md"

@@ -59,7 +59,7 @@ from wesher.common.wording.text import Name
 from wesher.gateway import exit_filter, state, upkeep
 from wesher.gateway.guests import read_guests, read_link
 from wesher.gateway.rules import Forwarding
-from wesher.launcher import reload
+from wesher.launcher.helper import reload
 from wesher.owner.process import Outcome
 from wesher.warden.owner import is_signed
 

@@ -14,8 +14,8 @@ from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import show_unit
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name, abbreviate_list
-from wesher.launcher import split_dns
-from wesher.launcher.rival_domains import is_rival
+from wesher.launcher.names import split_dns
+from wesher.launcher.names.rival_domains import is_rival
 
 _STUBS: Final = ("127.0.0.53", "127.0.0.54")  # where systemd-resolved listens
 

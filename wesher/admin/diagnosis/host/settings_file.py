@@ -43,7 +43,7 @@ def find_mistake(instance: Instance) -> Diagnosis | None:
 
     key_file = find_key_credential(service.settings)
     if key_file and os.path.isfile(key_file) and key_file == service.options.get_explicit("cluster-key-file"):
-        from wesher.launcher.keys import BadKeyFile, read_key_file  # noqa: PLC0415 - most nodes have no key file
+        from wesher.launcher.identity.keys import BadKeyFile, read_key_file  # noqa: PLC0415 - most nodes have no key file
 
         try:
             read_key_file(key_file, warn=lambda _: None)

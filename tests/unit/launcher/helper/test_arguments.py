@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, LOG_OPTIONS
-from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
+from wesher.launcher.helper.arguments import HelperArguments, parse_arguments
 
 NAMED = ["--node-name=node-a"]
 

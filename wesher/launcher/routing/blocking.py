@@ -22,9 +22,9 @@ from wesher.common.host.users import Credentials, act_as
 from wesher.common.output import messages
 from wesher.launcher.directories import hand_over_keys
 from wesher.launcher.firewall.answers import load_at_boot
+from wesher.launcher.names.recorded_names import locate_names_record
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
-from wesher.launcher.wireguard.recorded_names import locate_names_record
 from wesher.warden.options import Pinned
 from wesher.warden.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record
 from wesher.warden.routes import Routes

@@ -38,7 +38,7 @@ from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions, build_pinned
 from wesher.common.output import messages
 from wesher.common.output.log import printable
-from wesher.launcher.node_name import read_recorded_name
+from wesher.launcher.identity.node_name import read_recorded_name
 from wesher.version import VERSION
 from wesher.warden.options import Pinned
 

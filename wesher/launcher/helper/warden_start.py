@@ -28,24 +28,27 @@ from wesher.common.output import messages
 from wesher.common.output.journal import JOURNAL
 from wesher.common.policy.policy import Policy
 from wesher.common.service.running_helper import RELOAD_ID, find_own_service, publish_settings
-from wesher.launcher import reload, spawn
+from wesher.launcher import spawn
+from wesher.launcher.firewall.access_names import name_set
+from wesher.launcher.firewall.access_table import empty_sets
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import Firewall
-from wesher.launcher.helper_start import MAX_OPEN_FDS, start_helper
-from wesher.launcher.hosts_cleanup import RetiredLines
-from wesher.launcher.keys import NodeKeys
-from wesher.launcher.name_removals import open_removals
+from wesher.launcher.helper import reload
+from wesher.launcher.helper.helper_start import MAX_OPEN_FDS, start_helper
+from wesher.launcher.helper.inheritance import Inheritance, take_inheritance
+from wesher.launcher.identity.keys import NodeKeys
+from wesher.launcher.names.held_names import disable_lines_outside
+from wesher.launcher.names.hosts_cleanup import RetiredLines
+from wesher.launcher.names.removals import open_removals
+from wesher.launcher.routing.blocking import block_subnets, open_names_record, restore_blocks_and_open_record
+from wesher.launcher.routing.dhcp_links import read_dhcp_links
+from wesher.launcher.routing.notifications import subscribe_to_changes
+from wesher.launcher.routing.unblocking import remove_former_subnets, unblock_addresses
 from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import PreparedSandbox, prepare_sandbox
 from wesher.launcher.sandbox.profiles import WARDEN_PROFILE
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reopen_for_append
-from wesher.launcher.wireguard.access_names import name_set
-from wesher.launcher.wireguard.access_table import empty_sets
-from wesher.launcher.wireguard.blocking import block_subnets, open_names_record, restore_blocks_and_open_record
-from wesher.launcher.wireguard.dhcp_links import read_dhcp_links
-from wesher.launcher.wireguard.held_names import disable_lines_outside
-from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link import (
     WireGuardLink,
     delete_link,
@@ -54,8 +57,6 @@ from wesher.launcher.wireguard.link import (
     read_host_resolvers,
 )
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
-from wesher.launcher.wireguard.notifications import subscribe_to_changes
-from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 from wesher.version import VERSION
 from wesher.warden.configuration import CONFIGURATION_FD, Configuration
 from wesher.warden.dumps import read_links

@@ -49,10 +49,8 @@ from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, Rout
 from wesher.common.policy.grants import Target
 from wesher.common.policy.policy import Policy
 from wesher.common.ranges import Ranges, merge_ranges
-from wesher.launcher.firewall.guard import FILTERED_MARK, MARKING_PRIORITY, list_own_addresses
-from wesher.launcher.spawn import LaunchError
-from wesher.launcher.wireguard import untracked_flows
-from wesher.launcher.wireguard.access_matches import (
+from wesher.launcher.firewall import untracked_flows
+from wesher.launcher.firewall.access_matches import (
     ANSWERS,
     MAYBE_INBOUND,
     REQUESTS,
@@ -61,8 +59,10 @@ from wesher.launcher.wireguard.access_matches import (
     match_ping,
     match_reply,
 )
-from wesher.launcher.wireguard.access_names import name_guest_set, name_set, name_table
-from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, TRUSTED_PREFIXES, is_lookalike
+from wesher.launcher.firewall.access_names import name_guest_set, name_set, name_table
+from wesher.launcher.firewall.guard import FILTERED_MARK, MARKING_PRIORITY, list_own_addresses
+from wesher.launcher.firewall.trusted_links import TRUSTED_GROUP, TRUSTED_PREFIXES, is_lookalike
+from wesher.launcher.spawn import LaunchError
 from wesher.warden.options import Pinned
 
 _PRIORITY: Final = -160  # after connection tracking, and before a container's published port is translated

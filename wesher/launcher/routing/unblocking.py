@@ -24,7 +24,7 @@ from wesher.common.host.users import has_capability
 from wesher.common.output.messages import UserError
 from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.launcher.directories import remove_names
-from wesher.launcher.helper_arguments import parse_arguments
+from wesher.launcher.helper.arguments import parse_arguments
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.warden import dumps, routes
 from wesher.warden.host_networks import SUBNET_METRIC, instance_number, unpack_instance

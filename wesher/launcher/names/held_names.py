@@ -19,9 +19,9 @@ from privhelper.netlink import Netlink, attributes
 from wesher.common.dns.files import parse_hosts
 from wesher.common.host.files import open_regular_file, read_text
 from wesher.common.service.running_helper import ConfiguredSettings
+from wesher.launcher.names.recorded_names import locate_names_record
+from wesher.launcher.routing.unblocking import read_blocked
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
-from wesher.launcher.wireguard.recorded_names import locate_names_record
-from wesher.launcher.wireguard.unblocking import read_blocked
 from wesher.warden import dumps
 from wesher.warden.hosts import ManagedHosts, identify
 from wesher.warden.names import Names

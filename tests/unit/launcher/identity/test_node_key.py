@@ -8,8 +8,8 @@ from pathlib import Path
 
 from tests.lab.owner import Owner
 from wesher.common.host.users import Credentials
-from wesher.launcher.helper_arguments import parse_arguments
-from wesher.launcher.keys import NodeKeys, open_node_keys
+from wesher.launcher.helper.arguments import parse_arguments
+from wesher.launcher.identity.keys import NodeKeys, open_node_keys
 
 ME = Credentials(os.geteuid(), os.getegid())
 WITHOUT_OWNER = parse_arguments(["--node-name=node-a", "--interface=wg0"], {}).pinned

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wesher.launcher.wireguard.dhcp_links import parse_dhcp_links
+from wesher.launcher.routing.dhcp_links import parse_dhcp_links
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from wesher.common.config.names import is_in_domain
 from wesher.common.host.files import read_text, write_file
 from wesher.common.output import messages
 from wesher.common.output.messages import UserError
-from wesher.launcher.split_dns import get_name, is_mesh_link, read_domains, revert_link, set_domains
+from wesher.launcher.names.split_dns import get_name, is_mesh_link, read_domains, revert_link, set_domains
 
 _LOANS_FILE: Final = "/run/wesher-priv/borrowed-domains.json"
 

@@ -20,12 +20,12 @@ from wesher.common.host.programs import BASE_ENVIRONMENT
 from wesher.common.host.syscalls import make_memfd
 from wesher.common.host.users import Credentials, set_parent_death_signal, set_resource_limits
 from wesher.common.policy.policy import Policy
+from wesher.launcher.firewall.access_names import name_set, name_table
 from wesher.launcher.firewall.tables import KeeperJob
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import prepare_sandbox
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.spawn import block_signals, open_dev_null, spawn
-from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.link import WireGuardLink
 from wesher.warden.addressing import MAX_ATTEMPT
 from wesher.warden.host_networks import instance_number

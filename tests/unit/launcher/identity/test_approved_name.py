@@ -14,8 +14,8 @@ from tests.lab.owner import Owner
 from wesher.common.host.users import READER_ID
 from wesher.common.state.saved_state import SavedLocalNode, SavedState, parse_state, render_state
 from wesher.common.wire.extensions import SignedStatement
-from wesher.launcher import approved_name
-from wesher.launcher.node_name import read_recorded_name
+from wesher.launcher.identity import approved_name
+from wesher.launcher.identity.node_name import read_recorded_name
 from wesher.warden.addressing import derive
 
 pytestmark = pytest.mark.root

@@ -11,7 +11,7 @@ import pytest
 
 from tests.lab.owner import NET
 from tests.unit.real_helper import PINNED
-from wesher.launcher.wireguard.overlay_check import OverlayConflict, check_overlay
+from wesher.launcher.routing.overlay_check import OverlayConflict, check_overlay
 from wesher.warden.addressing import derive, is_edge
 from wesher.warden.options import Pinned
 from wesher.warden.rules import Surroundings, possible_addresses

@@ -37,8 +37,8 @@ from wesher.common.output import messages
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import show_unit
-from wesher.launcher import split_dns
-from wesher.launcher.rival_domains import is_rival, take_rivals
+from wesher.launcher.names import split_dns
+from wesher.launcher.names.rival_domains import is_rival, take_rivals
 from wesher.launcher.units import link_unit
 from wesher.launcher.wireguard.link_setup import NO_LINK_LOCAL_ADDRESS
 from wesher.warden.service_manager import ServiceManager

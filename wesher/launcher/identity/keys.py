@@ -35,7 +35,7 @@ from wesher.common.host.users import Credentials, act_as
 from wesher.common.output import messages
 from wesher.common.output.messages import UserError
 from wesher.launcher.directories import hand_over_keys, has_permission
-from wesher.launcher.node_name import forget_name, read_recorded_name, record_name
+from wesher.launcher.identity.node_name import forget_name, read_recorded_name, record_name
 from wesher.launcher.spawn import LaunchError
 from wesher.warden.options import Pinned
 from wesher.warden.owner import is_signed, revocation_statement

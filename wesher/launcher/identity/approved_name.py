@@ -30,10 +30,10 @@ from wesher.common.host.users import Credentials
 from wesher.common.output.messages import UserError
 from wesher.common.state.file import read_state_bytes
 from wesher.common.state.saved_state import StateError, parse_state
-from wesher.launcher.keys import locate_node_key, read_node_key
-from wesher.launcher.node_name import RecordedName, act_as_owner, read_record, record_name
+from wesher.launcher.identity.keys import locate_node_key, read_node_key
+from wesher.launcher.identity.node_name import RecordedName, act_as_owner, read_record, record_name
+from wesher.launcher.names.recorded_names import locate_names_record
 from wesher.launcher.spawn import LaunchError
-from wesher.launcher.wireguard.recorded_names import locate_names_record
 from wesher.warden.names import Admission
 from wesher.warden.record import NAMES_LINE_BYTES, Record
 

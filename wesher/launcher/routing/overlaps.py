@@ -17,8 +17,8 @@ from wesher.common.config.settings import Settings
 from wesher.common.host.addresses import is_of_this_host
 from wesher.common.service.running_helper import find_helper
 from wesher.common.wording.faults import Diagnosis, Fault
+from wesher.launcher.routing.local_use import list_parts_in_use
 from wesher.launcher.wireguard.link import find_route_interface, open_rtnetlink
-from wesher.launcher.wireguard.local_use import list_parts_in_use
 from wesher.warden import dumps
 from wesher.warden.host_networks import HostNetworks, find_local_networks, read_networks
 from wesher.warden.options import intersect

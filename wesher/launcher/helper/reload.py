@@ -36,9 +36,9 @@ from wesher.common.service.running_helper import (
     publish_reloaded,
 )
 from wesher.common.waiting import poll
-from wesher.launcher.helper_arguments import HelperArguments, read_arguments
-from wesher.launcher.wireguard.access_names import name_set
-from wesher.launcher.wireguard.access_table import list_transactions
+from wesher.launcher.firewall.access_names import name_set
+from wesher.launcher.firewall.access_table import list_transactions
+from wesher.launcher.helper.arguments import HelperArguments, read_arguments
 
 RULES_DIRECTORY: Final = "/run/wesher-priv"
 
