@@ -269,8 +269,8 @@ def test_each_numbered_claim_of_the_documents_has_a_test() -> None:
     pages = [*ROOT.glob("security/*.md"), ROOT / "docs" / "internals" / "compatibility.md"]
     claimed = set(re.findall(r"\b[TC]-\d+\b", read(pages)))
     tests = read(ROOT.glob("tests/**/test_*.py"))
-    guards = re.findall(r"^(?:@|pytestmark = .*)pytest\.mark\.guards\(([^)]+)\)", tests, re.MULTILINE)
-    carried = set(re.findall(r'"(.+?)"', " ".join(guards)))
+    markers = re.findall(r"^(?:@|pytestmark = .*)pytest\.mark\.covers\(([^)]+)\)", tests, re.MULTILINE)
+    carried = set(re.findall(r'"(.+?)"', " ".join(markers)))
     assert len(claimed) > 100
     assert claimed - carried == set()
     assert carried - claimed == set()

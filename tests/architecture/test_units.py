@@ -136,7 +136,7 @@ def test_tmpfiles_only_creates_directories_where_nobody_but_root_can_write() -> 
     assert {(kind, str(Path(path).parent)) for kind, path in entries} == {("d", "/run")}
 
 
-@pytest.mark.guards("T-70")
+@pytest.mark.covers("T-70")
 def test_only_an_administrator_causes_the_signal_that_opens_addresses() -> None:
     """SIGTERM opens them. systemd would also send it for a restart, and if an agent never becomes ready."""
     for name in UNITS:

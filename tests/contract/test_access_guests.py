@@ -64,7 +64,7 @@ def test_a_guest_that_is_dropped_loses_its_open_connections_even_if_a_rule_still
     assert (carries(client, server), bench.arrives(ANNA, 22)) == (False, True)
 
 
-@pytest.mark.guards("T-95")
+@pytest.mark.covers("T-95")
 def test_a_tunnel_does_not_admit_the_guests_that_this_node_serves(bench: Bench) -> None:
     admit(bench)
     bench.pinned = replace(bench.pinned, accept_routes=())
@@ -72,7 +72,7 @@ def test_a_tunnel_does_not_admit_the_guests_that_this_node_serves(bench: Bench) 
     assert not bench.arrives(ANNA, 22)
 
 
-@pytest.mark.guards("T-95")
+@pytest.mark.covers("T-95")
 @pytest.mark.parametrize("interface", ["eth1", "docker0"])
 def test_nobody_outside_the_tunnels_can_use_the_address_of_a_guest(bench: Bench, interface: str) -> None:
     bench.attach_stranger(interface)

@@ -225,7 +225,7 @@ def test_the_table_is_the_one_in_the_sample(bench: Bench) -> None:
     assert load_and_list(bench.list_access_table()) == load_and_list(SAMPLE.read_text())
 
 
-@pytest.mark.guards("T-66")
+@pytest.mark.covers("T-66")
 def test_a_node_reaches_exactly_the_ports_that_its_rules_list(bench: Bench) -> None:
     bench.start_with(RULES, "web1", "admin1", "backup1", "other1")
     ports = {22, 5432, 7999, 8000, 8099, 8100}
@@ -527,7 +527,7 @@ def test_the_largest_rules_and_the_largest_mesh_fit(bench: Bench) -> None:
     assert [bench.arrives("web1", port) for port in (709, 710, 30255, 30256)] == [True, False, True, False]
 
 
-@pytest.mark.guards("T-99")
+@pytest.mark.covers("T-99")
 def test_the_tunnels_close_if_the_table_vanishes_with_its_socket(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """As before Linux 6.9, when a hostile warden has made both systemd and the helper close theirs."""
     monkeypatch.setattr(access_table, "choose_table_flags", lambda **_: TableFlag.OWNER)

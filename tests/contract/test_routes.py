@@ -266,7 +266,7 @@ def test_an_address_that_another_program_has_removed_can_be_replaced(
     assert {f"{second}/{second.max_prefixlen}"} == addresses()
 
 
-@pytest.mark.guards("C-82")
+@pytest.mark.covers("C-82")
 def test_routes_are_exactly_the_wanted_ones(link: Link, overlay: tuple[Network, list[Address]]) -> None:
     """Routes are added, kept and removed. Setting the same routes again changes nothing."""
     own, *peers = overlay[1]
@@ -715,7 +715,7 @@ def test_only_single_addresses_count_on_the_links_of_other_instances(
     assert {"10.1.1.1/32", "10.1.1.2/32", "10.1.1.3/32"} <= get_blocked_networks(link.host.surroundings())
 
 
-@pytest.mark.guards("T-11")
+@pytest.mark.covers("T-11")
 @pytest.mark.parametrize("overlay", ["ipv4"], indirect=True)
 def test_an_existing_route_is_never_replaced(
     link: Link, netlink: Netlink, index: int, machine: NamespaceMachine

@@ -52,7 +52,7 @@ def machines(
         yield first, second
 
 
-@pytest.mark.guards("T-77")
+@pytest.mark.covers("T-77")
 def test_a_token_contradicts_no_setting_of_the_administrator(machines: tuple[Machine, Machine]) -> None:
     """Such a token changes nothing. The setting can be in the file or in a drop-in."""
     first, second = machines

@@ -104,7 +104,7 @@ def test_rules_that_a_killed_command_has_loaded_are_taken_back(pair: Pair) -> No
     helper, settings = main_pid(machine, HELPER), machine.run_ok("wesher", "set")
     assert pair.open_443("reload.publish_reloaded = publish_or_die").status != 0
 
-    until(lambda: machine.run("test", "-e", "/etc/default/wesher.before-set").status != 0, 60, "the guard is done")
+    until(lambda: machine.run("test", "-e", "/etc/default/wesher.before-set").status != 0, 60, "the supervisor is done")
     assert main_pid(machine, HELPER) != helper
     assert (pair.list_open_ports(), machine.run_ok("wesher", "set")) == ({80}, settings)
 

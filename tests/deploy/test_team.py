@@ -250,7 +250,7 @@ def test_status_tells_a_working_endpoint_from_a_wrong_one(team: Team) -> None:
     assert "(none)" not in team.site.servers["hub1"].run_ok("wg", "show", LINK, "allowed-ips")
 
 
-@pytest.mark.guards("T-96")
+@pytest.mark.covers("T-96")
 def test_nobody_poses_as_a_guest_or_connects_to_one(team: Team) -> None:
     for source in ("carl-pc", "tablet", *NODES):
         others = [one for one in (*NODES, "nas") if one != source and (source, one) != ("db1", "nas")]
@@ -470,7 +470,7 @@ def test_the_guests_move_to_another_network_and_port(team: Team) -> None:
     team.assert_settled()
 
 
-@pytest.mark.guards("T-97")
+@pytest.mark.covers("T-97")
 def test_a_rebuilt_node_gets_its_guests_back_but_not_the_revoked_ones(team: Team) -> None:
     hub = team.site.servers["hub1"]
     team.add("bob-pc")

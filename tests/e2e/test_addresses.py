@@ -64,7 +64,7 @@ def test_a_node_takes_no_address_in_a_network_behind_it(make_lab: Callable[[int]
     assert ip_address(address) not in behind
 
 
-@pytest.mark.guards("C-65")
+@pytest.mark.covers("C-65")
 @pytest.mark.parametrize("net", [IPV4, IPV6], ids=["ipv4", "ipv6"])
 def test_two_nodes_with_one_address_end_with_two_addresses_and_keep_them(
     make_lab: Callable[[int], Lab], layout: Layout, net: Network
@@ -100,7 +100,7 @@ def test_two_nodes_with_one_address_end_with_two_addresses_and_keep_them(
     assert "claimed it first" not in again.stderr_text()
 
 
-@pytest.mark.guards("C-65")
+@pytest.mark.covers("C-65")
 def test_two_nodes_that_used_one_address_separately_agree_when_they_join(make_lab: Callable[[int], Lab]) -> None:
     """Both nodes already use the address. The older claim keeps it, whichever node joins the other."""
     older, younger, third = nodes = make_lab(3).nodes

@@ -163,7 +163,7 @@ class Scene:
                     yield name
 
 
-@pytest.mark.guards("T-95")
+@pytest.mark.covers("T-95")
 def test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail(make_lab: Callable[[int], Lab]) -> None:
     scene = Scene(make_lab(6), write_file(GUESTS))
     scene.connect(scene.anna, ANNA)
@@ -254,7 +254,7 @@ def test_the_commands_on_a_node_know_its_guests(make_lab: Callable[[int], Lab]) 
 
 
 @needs_lasting_tables
-@pytest.mark.guards("T-95")
+@pytest.mark.covers("T-95")
 def test_a_node_gains_nothing_by_taking_the_name_of_a_guest(make_lab: Callable[[int], Lab]) -> None:
     server, namesake = make_lab(2).nodes
     rename(namesake, "anna")

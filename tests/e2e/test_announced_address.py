@@ -89,7 +89,7 @@ def test_a_node_announces_the_address_at_which_members_reach_it(
     until(lambda: gossip_ip(first) == first.address, 15, "it announces the address at which it was reached")
 
 
-@pytest.mark.guards("C-66")
+@pytest.mark.covers("C-66")
 @pytest.mark.parametrize("is_late", [False, True], ids=["at once", "ipv4 late"])
 def test_a_member_without_ipv6_joins_a_mesh_whose_nodes_joined_by_ipv6(lab: Lab, is_late: bool) -> None:
     """This is a home network with global IPv6 addresses. One machine has IPv6 switched off. After a boot, a machine may

@@ -162,7 +162,7 @@ def test_a_saturated_and_lossy_uplink_gets_nobody_declared_failed(lab: Lab, begi
     assert set(carriers) & set(hotel.list_carriers())
 
 
-@pytest.mark.guards("T-93")
+@pytest.mark.covers("T-93")
 @pytest.mark.parametrize("begin", [start, pytest.param(start_approved, marks=pytest.mark.nightly)])
 def test_a_strangers_connections_displace_only_each_other(lab: Lab, begin: Begin) -> None:
     """The stranger is in the same hotel, so the relay can't tell it from the laptop by its address."""

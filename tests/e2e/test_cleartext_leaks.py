@@ -163,7 +163,7 @@ ANNOUNCED: dict[str, Callable[[Pair], Sequence[str]]] = {
 """Routes that a DHCP client would add, as arguments of `ip route add`."""
 
 
-@pytest.mark.guards("T-58")
+@pytest.mark.covers("T-58")
 @pytest.mark.parametrize("what", ANNOUNCED)
 def test_a_dhcp_server_cannot_replace_a_working_tunnel(exposed: Pair, what: str) -> None:
     """The peer still answers. `status` names the network and a solution."""
@@ -200,7 +200,7 @@ def test_a_lease_that_looks_like_a_permanent_address_cannot_replace_a_tunnel(mak
     pair.assert_nothing_in_clear()
 
 
-@pytest.mark.guards("T-50")
+@pytest.mark.covers("T-50")
 def test_a_gateway_with_the_overlay_address_of_a_member_gets_no_packet_for_it(exposed: Pair) -> None:
     """Such a gateway can come from the member or from an attacker. Neither of them gets the packets."""
     route = f"192.0.2.0/24 via {exposed.target} dev eth0 onlink proto dhcp"
@@ -227,7 +227,7 @@ def test_a_network_that_the_administrator_configures_gets_its_addresses(exposed:
     until(lambda: exposed.sender.ping(exposed.receiver.name), 10, "the tunnel is back")
 
 
-@pytest.mark.guards("T-58")
+@pytest.mark.covers("T-58")
 @pytest.mark.parametrize("prefixes", [[OVERLAY6], ["fd00:10::/65", "fd00:10:0:0:8000::/65"]], ids=["whole", "halves"])
 def test_a_router_advertisement_cannot_replace_a_tunnel(make_pair: Callable[..., Pair], prefixes: list[str]) -> None:
     """This is true when the network appears. It is also true if a node crashes or stops, and starts again while the
@@ -260,7 +260,7 @@ def test_a_router_advertisement_cannot_replace_a_tunnel(make_pair: Callable[...,
 # --- a tunnel ends ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.guards("T-59")
+@pytest.mark.covers("T-59")
 def test_the_address_of_a_failed_member_stays_closed_until_the_node_leaves(make_pair: Callable[..., Pair]) -> None:
     """Otherwise an attacker could drop the member's packets, wait for --retain-failed, and read everything that is sent
     to the member. `wesher forget` opens no address, because each member can cause the same."""
@@ -355,7 +355,7 @@ FAREWELLS: dict[str, Sequence[bytes]] = {
 """The last requests of an attacker who controls the agent."""
 
 
-@pytest.mark.guards("T-70")
+@pytest.mark.covers("T-70")
 @pytest.mark.parametrize("what", FAREWELLS)
 def test_no_request_of_an_agent_opens_an_address(make_pair: Callable[..., Pair], what: str) -> None:
     """The helper ends. The next one takes the closed addresses over, and only the administrator's stop opens them."""

@@ -86,7 +86,7 @@ def test_a_lie_about_the_public_address_lasts_until_the_next_member_joins(lab: L
     await_mesh([first, honest])
 
 
-@pytest.mark.guards("T-73")
+@pytest.mark.covers("T-73")
 def test_a_lie_about_the_public_address_ends_if_all_others_are_hidden(lab: Lab) -> None:
     """They lose the server, and ask again at the address at which they have joined it."""
     first, hidden, liar = lab.nodes
@@ -102,7 +102,7 @@ def test_a_lie_about_the_public_address_ends_if_all_others_are_hidden(lab: Lab) 
     await_mesh([first, hidden])
 
 
-@pytest.mark.guards("T-73")
+@pytest.mark.covers("T-73")
 def test_a_server_with_a_public_address_believes_no_other_one(lab: Lab) -> None:
     first, liar, _ = lab.nodes
     make_public(first)

@@ -25,7 +25,7 @@ def count_connections(node: Node) -> int:
     return int(values[names.index("ActiveOpens")])
 
 
-@pytest.mark.guards("T-69")
+@pytest.mark.covers("T-69")
 def test_a_dozing_laptop_puts_off_its_polls_until_a_single_packet_arrives(make_lab: Callable[[int], Lab]) -> None:
     server, laptop = (lab := make_lab(2)).nodes
     make_public(server)

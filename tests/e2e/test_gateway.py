@@ -146,7 +146,7 @@ def machines() -> Iterator[Machines]:
             yield made
 
 
-@pytest.mark.guards("T-67")
+@pytest.mark.covers("T-67")
 @pytest.mark.smoke
 def test_a_member_reaches_the_network_behind_the_gateway_and_no_other(machines: Machines) -> None:
     """The host there has no route to the mesh. It sees the address of the gateway. A host in another network has such
@@ -167,7 +167,7 @@ def test_a_container_on_the_gateway_and_members_reach_each_other(machines: Machi
         assert member.ping("172.20.7.50")
 
 
-@pytest.mark.guards("T-68")
+@pytest.mark.covers("T-68")
 def test_a_guest_reaches_what_its_reach_has_and_nothing_else(machines: Machines) -> None:
     """The limit also counts for the gateway itself. The phone has other settings than those of the QR code."""
     phone, gateway, member = machines.phone, machines.gateway, machines.member
@@ -206,7 +206,7 @@ def test_a_guest_reaches_members_and_no_other_machines_in_the_overlay_net(machin
     assert not connects(phone, "10.43.0.10", 8000)
 
 
-@pytest.mark.guards("T-68")
+@pytest.mark.covers("T-68")
 def test_a_guest_answers_the_gateway_but_not_from_a_false_address(machines: Machines) -> None:
     """A guest that the file does not have reaches nothing."""
     phone = machines.phone
@@ -225,7 +225,7 @@ def open_port(machine: Node, address: str, kind: int = socket.SOCK_DGRAM, port: 
     return found
 
 
-@pytest.mark.guards("T-76")
+@pytest.mark.covers("T-76")
 @pytest.mark.parametrize("attacker", ["guest", "member"])
 def test_nobody_behind_the_gateway_takes_packets_for_its_own_ports(machines: Machines, attacker: str) -> None:
     """The attacker sends from the port of a service on the gateway. If the gateway kept this port, the answers to the
@@ -445,7 +445,7 @@ def test_members_reach_nothing_more_if_forwarding_stays_on(router: Router) -> No
     assert not any(map(member.ping, ("172.20.7.50", "172.20.8.50")))
 
 
-@pytest.mark.guards("T-68")
+@pytest.mark.covers("T-68")
 def test_a_guest_reaches_nothing_when_the_rules_are_removed(make_lab: Callable[[int], Lab]) -> None:
     """Its link can still be there. The host forwards packets for others, before and after."""
     gateway, phone = make_lab(2).nodes

@@ -31,7 +31,7 @@ def find_open_ports(source: Node, target: Node, address: str = "") -> set[int]:
     return set(tally.arrived)
 
 
-@pytest.mark.guards("T-68")
+@pytest.mark.covers("T-68")
 def test_a_guest_reaches_only_the_ports_that_its_node_allows_to_its_name(make_lab: Callable[[int], Lab]) -> None:
     """The subnet behind the node needs rules of its own. Neither the name server nor other nodes need any."""
     server, other, laptop, nas = make_lab(4).nodes

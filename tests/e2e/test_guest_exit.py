@@ -117,7 +117,7 @@ def check_forged_packets(server: Node, laptop: Node) -> None:
         assert {"query": resolver in readable, "error": client in readable} == {"query": False, "error": False}
 
 
-@pytest.mark.guards("T-91")
+@pytest.mark.covers("T-91")
 def test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules(scene: Scene) -> None:
     server, laptop, send = scene
     assert send() == {WEBSITE, NAS}

@@ -123,7 +123,7 @@ def test_a_guest_knows_the_nodes_as_they_come_and_go_and_all_other_names(nodes: 
     until(lambda: not list_servers(server), 10, "the server has exited with the last guest")
 
 
-@pytest.mark.guards("T-90")
+@pytest.mark.covers("T-90")
 def test_only_guests_with_names_get_an_answer_from_a_server_without_privileges(nodes: list[Node]) -> None:
     server, neighbour, laptop, phone = nodes
     start(server)

@@ -57,7 +57,7 @@ def has_peer(hub: Node, probe: Probe) -> bool:
     return encode_key(probe.public_key) in read_allowed_ips(hub)
 
 
-@pytest.mark.guards("T-98")
+@pytest.mark.covers("T-98")
 def test_only_the_interface_that_has_admitted_a_probe_answers_it(make_lab: Callable[[int], Lab]) -> None:
     hub, thief, desk = make_lab(3).nodes
     tell(hub, SERVE)
@@ -80,7 +80,7 @@ def test_only_the_interface_that_has_admitted_a_probe_answers_it(make_lab: Calla
     assert not is_answered(desk, probe, key, hub)
 
 
-@pytest.mark.guards("T-98")
+@pytest.mark.covers("T-98")
 def test_a_probe_disturbs_neither_the_guests_nor_another_probe(make_lab: Callable[[int], Lab]) -> None:
     (hub,) = make_lab(1).nodes
     tell(hub, SERVE)

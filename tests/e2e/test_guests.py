@@ -93,7 +93,7 @@ def test_a_laptop_reaches_members_and_networks_with_the_printed_text_alone(guest
     assert server.ping(database.name)
 
 
-@pytest.mark.guards("T-68")
+@pytest.mark.covers("T-68")
 def test_a_changed_app_reaches_no_more_than_the_guest_may(guests: Guests) -> None:
     """Neither another host, nor another member, nor the serving one."""
     server, database, laptop = guests

@@ -39,7 +39,7 @@ def saved(node: Node) -> dict[str, str]:
     return {entry["Name"]: entry["Wesher"]["Last"] for entry in json.loads(node.read(FILE))["Nodes"]}
 
 
-@pytest.mark.guards("T-39", "C-72")
+@pytest.mark.covers("T-39", "C-72")
 def test_two_halves_that_consider_each_other_failed_are_one_mesh_again_in_half_a_minute(
     make_lab: Callable[[int], Lab],
 ) -> None:
@@ -82,7 +82,7 @@ def test_a_node_whose_contact_is_gone_finds_the_mesh_by_its_saved_members(make_l
     assert states(member)[restarted.name] == "alive"
 
 
-@pytest.mark.guards("C-72")
+@pytest.mark.covers("C-72")
 def test_a_node_finds_a_contact_that_starts_later(make_lab: Callable[[int], Lab]) -> None:
     """One of two contacts answers at once. The other starts later, and has no contact itself."""
     first, joiner, later = nodes = make_lab(3).nodes
@@ -167,7 +167,7 @@ def test_a_node_resolves_a_contact_again_and_tries_all_its_addresses(
     await_mesh(nodes)
 
 
-@pytest.mark.guards("C-72", "C-89")
+@pytest.mark.covers("C-72", "C-89")
 def test_a_member_is_remembered_for_the_time_that_forget_after_gives(make_lab: Callable[[int], Lab]) -> None:
     """One node forgets the failed member after some seconds. The other still has it, with its last state."""
     short, long = nodes = make_lab(2).nodes
@@ -182,7 +182,7 @@ def test_a_member_is_remembered_for_the_time_that_forget_after_gives(make_lab: C
     until(lambda: saved(long) == {"ghost": "failed", short.name: "alive"}, 10, "remembered by the other")
 
 
-@pytest.mark.guards("C-06")
+@pytest.mark.covers("C-06")
 @on_ipv4
 @pytest.mark.parametrize("how", ["left", "crashed"])
 def test_all_members_find_a_node_that_returns_at_another_address(how: str, make_lab: Callable[[int], Lab]) -> None:
@@ -209,7 +209,7 @@ def gossip_address(node: Node, name: str) -> str | None:
     return found["gossip_addr"] if found["state"] == "alive" else None
 
 
-@pytest.mark.guards("C-07")
+@pytest.mark.covers("C-07")
 @on_ipv4
 def test_all_members_find_a_running_node_whose_address_changes(layout: Layout, make_lab: Callable[[int], Lab]) -> None:
     """No process is started again. All nodes keep their keys, and the tunnels stay all the time."""

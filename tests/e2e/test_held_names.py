@@ -54,7 +54,7 @@ def cloud() -> Iterator[Cloud]:
             yield Cloud(db, web, dns, *daemons, managed_names(web)[db.name])
 
 
-@pytest.mark.guards("C-110")
+@pytest.mark.covers("C-110")
 def test_a_stopped_nodes_name_leads_nowhere_until_root_releases_it(cloud: Cloud) -> None:
     db, web = cloud.db, cloud.web
     assert web.wesher("release-name", db.name, check=False).returncode == 1

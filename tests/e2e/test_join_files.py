@@ -55,7 +55,7 @@ def test_a_second_token_replaces_the_settings_of_the_first(tmp_path: Path) -> No
     assert {*read(tmp_path)} == {"agent.env", "helper.env", "cluster-key"}
 
 
-@pytest.mark.guards("T-77")
+@pytest.mark.covers("T-77")
 @pytest.mark.parametrize(
     ("file", "own", "invitation", "reason"),
     [
@@ -76,7 +76,7 @@ def test_a_token_contradicts_no_setting_of_the_administrator(
     assert read(tmp_path) == {file: f"{own}\n"}
 
 
-@pytest.mark.guards("T-77")
+@pytest.mark.covers("T-77")
 @pytest.mark.smoke
 def test_a_mesh_with_default_settings_gives_all_files(tmp_path: Path) -> None:
     """The commands for the containers name them, also an empty one."""

@@ -62,7 +62,7 @@ def read_seconds_in_state(node: Node) -> dict[str, int]:
     return {peer["name"]: peer["since_s"] for peer in status(node)["peers"]}
 
 
-@pytest.mark.guards("T-45")
+@pytest.mark.covers("T-45")
 @pytest.mark.smoke
 def test_all_members_use_a_new_key_and_none_is_lost(layout: Layout, make_lab: Callable[[int], Lab]) -> None:
     """All members keep both keys for the grace. No log has either key."""

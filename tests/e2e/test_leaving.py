@@ -38,7 +38,7 @@ from wesher.common.wording.faults import Fault
 pytestmark = pytest.mark.root
 
 
-@pytest.mark.guards("C-61")
+@pytest.mark.covers("C-61")
 @pytest.mark.smoke
 def test_the_leave_command_takes_a_node_out_of_the_mesh_and_ends_its_daemon(
     layout: Layout, make_lab: Callable[[int], Lab]
@@ -189,7 +189,7 @@ def test_leave_as_root_ends_only_the_helper_of_the_interface(make_lab: Callable[
     until(lambda: not states(second), 2, "the other node has forgotten it")
 
 
-@pytest.mark.guards("T-70")
+@pytest.mark.covers("T-70")
 def test_leave_as_root_needs_no_agent(make_lab: Callable[[int], Lab]) -> None:
     """The helper keeps the tunnels when its agent has ended. The command also works if an attacker controls the
     agent."""

@@ -129,7 +129,7 @@ def list_refused_peers(node: Node) -> list[tuple[str, str | None]]:
     return [(entry["name"], entry["peer_reason"]) for entry in status(node)["refused"]]
 
 
-@pytest.mark.guards("T-06")
+@pytest.mark.covers("T-06")
 def test_a_new_local_network_withdraws_the_peers_whose_addresses_it_covers(pair: tuple[Node, Running, Node]) -> None:
     """Otherwise wesher's route would take an address of that network. `status` has the reason. The peer returns when
     the network is gone."""
@@ -156,7 +156,7 @@ def test_a_new_local_network_withdraws_the_peers_whose_addresses_it_covers(pair:
     assert status(node)["refused"] == []
 
 
-@pytest.mark.guards("T-17")
+@pytest.mark.covers("T-17")
 @pytest.mark.hosts("plain", because="it compares links in detail, and bridges have timers")
 @pytest.mark.parametrize("kind", ["bridge", "tun"])
 def test_a_separate_helper_never_takes_over_an_existing_interface(make_lab: Callable[[int], Lab], kind: str) -> None:
@@ -180,7 +180,7 @@ def test_a_separate_helper_never_takes_over_an_existing_interface(make_lab: Call
 # --- failed members ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.guards("C-74")
+@pytest.mark.covers("C-74")
 def test_the_tunnel_of_a_failed_member_is_retained_for_the_given_time(make_lab: Callable[[int], Lab]) -> None:
     """`status` shows the failure at once. Peer and route stay for --retain-failed. With 0, they go at once."""
     patient, hasty, victim = nodes = make_lab(3).nodes
@@ -361,7 +361,7 @@ def test_a_helper_without_an_agent_ends_at_once(make_lab: Callable[[int], Lab]) 
     assert helper.stderr_text() == ""
 
 
-@pytest.mark.guards("T-24")
+@pytest.mark.covers("T-24")
 def test_an_agent_that_hangs_delays_a_stop_by_ten_seconds(make_lab: Callable[[int], Lab]) -> None:
     """Then the helper removes everything without the agent. The exit status is 1, because the agent has sent no BYE."""
     first, second = make_lab(2).nodes
@@ -378,7 +378,7 @@ def test_an_agent_that_hangs_delays_a_stop_by_ten_seconds(make_lab: Callable[[in
 # --- starts by an ordinary user, or without a hosts file --------------------------------------------------------------
 
 
-@pytest.mark.guards("C-78")
+@pytest.mark.covers("C-78")
 def test_an_ordinary_user_with_one_capability_can_run_wesher(make_lab: Callable[[int], Lab]) -> None:
     """Only the hosts file is not changed, and one warning says so. docs/reference/installation.md has the command."""
     first, second = make_lab(2).nodes
@@ -413,7 +413,7 @@ def test_an_ordinary_user_with_one_capability_can_run_wesher(make_lab: Callable[
     assert before == first.hosts()
 
 
-@pytest.mark.guards("C-78")
+@pytest.mark.covers("C-78")
 def test_a_node_without_a_hosts_file_runs_with_one_warning(layout: Layout, make_lab: Callable[[int], Lab]) -> None:
     """wesher writes no names. Everything else works."""
     first, second = make_lab(2).nodes

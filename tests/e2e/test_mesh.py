@@ -47,7 +47,7 @@ def test_a_mesh_can_use_ipv6_inside_and_outside_the_tunnels(make_lab: Callable[[
         assert status(node)["peers"][0]["endpoint"] == other.address6
 
 
-@pytest.mark.guards("C-81")
+@pytest.mark.covers("C-81")
 def test_a_killed_node_that_returns_replaces_its_old_key(lab: Lab) -> None:
     """The other nodes have not noticed the failure, and still have the old key. The new announcement has a higher
     incarnation."""
@@ -66,7 +66,7 @@ def test_a_killed_node_that_returns_replaces_its_old_key(lab: Lab) -> None:
     await_mesh(lab.nodes)
 
 
-@pytest.mark.guards("C-61", "C-75")
+@pytest.mark.covers("C-61", "C-75")
 @pytest.mark.quick
 def test_a_node_leaves_the_mesh_after_sigterm_and_cleans_up(lab: Lab) -> None:
     """All others know it within 2 s. The hosts file of the node is the same as before its start."""
@@ -87,7 +87,7 @@ def test_a_node_leaves_the_mesh_after_sigterm_and_cleans_up(lab: Lab) -> None:
     assert len(overlay_routes(first)) == 1
 
 
-@pytest.mark.guards("C-61")
+@pytest.mark.covers("C-61")
 def test_a_node_leaves_the_mesh_after_ctrl_c(make_lab: Callable[[int], Lab]) -> None:
     """Ctrl-C sends SIGINT to the foreground process, which is the helper."""
     lab = make_lab(1)
@@ -117,7 +117,7 @@ def test_a_hosts_file_without_a_final_line_end_gains_nothing_else(make_lab: Call
     assert peculiar + b"\n" == lab.nodes[1].hosts()
 
 
-@pytest.mark.guards("C-58")
+@pytest.mark.covers("C-58")
 def test_a_first_node_generates_a_cluster_key_and_saves_it(make_lab: Callable[[int], Lab]) -> None:
     """`key show` prints the key. After a restart, the node uses the same key."""
     node = make_lab(1).nodes[0]
@@ -136,7 +136,7 @@ def test_a_first_node_generates_a_cluster_key_and_saves_it(make_lab: Callable[[i
     assert key == node.wesher("key", "show").stdout.strip()
 
 
-@pytest.mark.guards("C-34")
+@pytest.mark.covers("C-34")
 def test_init_makes_a_new_key_and_keeps_a_copy_of_the_old_state(make_lab: Callable[[int], Lab]) -> None:
     """So the operator can return to the old mesh."""
     node = make_lab(1).nodes[0]

@@ -16,7 +16,7 @@ from wesher.common.wording.faults import Fault
 pytestmark = pytest.mark.root
 
 
-@pytest.mark.guards("C-64")
+@pytest.mark.covers("C-64")
 def test_the_later_of_two_nodes_with_one_name_reports_the_problem(
     make_lab: Callable[[int], Lab], layout: Layout
 ) -> None:
@@ -69,7 +69,7 @@ def test_two_nodes_with_one_name_that_join_only_each_other_both_report_the_probl
         until(lambda n=node: len(status(n)["problems"]) == 1, 15, "it reports nothing else")
 
 
-@pytest.mark.guards("C-64")
+@pytest.mark.covers("C-64")
 def test_a_name_is_free_soon_after_its_node_has_failed(make_lab: Callable[[int], Lab]) -> None:
     """A new machine replaces the failed one. It waits for the name, and is then a normal member."""
     first, dying, heir = make_lab(3).nodes

@@ -91,7 +91,7 @@ def await_tunnels(nodes: list[Node]) -> None:
 # --- the link and WireGuard
 
 
-@pytest.mark.guards("C-37", "C-38", "C-40", "C-80")
+@pytest.mark.covers("C-37", "C-38", "C-40", "C-80")
 @on_ipv4
 @pytest.mark.smoke
 def test_the_options_set_interface_mtu_keepalive_and_ports(pair: list[Node], layout: Layout) -> None:
@@ -120,7 +120,7 @@ def test_the_options_set_interface_mtu_keepalive_and_ports(pair: list[Node], lay
         assert json.loads(node.read("/var/lib/wesher/wg7.json"))["ClusterKey"] == CLUSTER_KEY_TEXT
 
 
-@pytest.mark.guards("C-63", "C-80", "C-82")
+@pytest.mark.covers("C-63", "C-80", "C-82")
 @on_ipv4
 def test_the_defaults_are_those_of_the_original(pair: list[Node]) -> None:
     """They are interface wgoverlay, MTU 1420, ports 51820 and 7946, no keepalive, and a /32 from 10.0.0.0/8."""
@@ -136,7 +136,7 @@ def test_the_defaults_are_those_of_the_original(pair: list[Node]) -> None:
     assert peers(first)["node2"]["gossip_addr"] == f"{second.address}:7946"
 
 
-@pytest.mark.guards("C-39", "C-51")
+@pytest.mark.covers("C-39", "C-51")
 @pytest.mark.parametrize("net", ["10.64.0.0/12", "172.20.1.2/16", "10.9.0.0/21", "fd00:77::/32", "fd00:77::/61"])
 def test_every_overlay_net_gives_addresses(pair: list[Node], net: str) -> None:
     """The original refuses prefixes that are no multiple of 8. Like the original, wesher clears the host bits."""
@@ -166,7 +166,7 @@ def test_the_hosts_file_option_chooses_the_file(pair: list[Node], layout: Layout
     assert [node.hosts() for node in pair] == before
 
 
-@pytest.mark.guards("C-41")
+@pytest.mark.covers("C-41")
 def test_no_etc_hosts_leaves_the_hosts_file_unchanged(pair: list[Node], layout: Layout) -> None:
     """The tunnels work without names."""
     before = [node.hosts() for node in pair]
@@ -217,7 +217,7 @@ def test_a_member_beyond_max_peers_is_refused_and_reported(lab: Lab, layout: Lay
     assert status(first)["mesh"]["size"] == 3
 
 
-@pytest.mark.guards("C-84")
+@pytest.mark.covers("C-84")
 def test_the_option_chooses_the_format_of_the_metadata(lab: Lab) -> None:
     """The members see each other's format. Without Go members, `auto` is the newer one."""
     first, second, third = lab.nodes
@@ -232,7 +232,7 @@ def test_the_option_chooses_the_format_of_the_metadata(lab: Lab) -> None:
     await_tunnels(lab.nodes)
 
 
-@pytest.mark.guards("C-84")
+@pytest.mark.covers("C-84")
 def test_the_automatic_format_follows_the_go_members(lab: Lab) -> None:
     """A member announces itself like Go 0.2.6, without an address claim. It can read only the older format."""
     first, second, go = lab.nodes
@@ -246,7 +246,7 @@ def test_the_automatic_format_follows_the_go_members(lab: Lab) -> None:
     await_tunnels([first, second])
 
 
-@pytest.mark.guards("C-79")
+@pytest.mark.covers("C-79")
 @pytest.mark.parametrize("profiles", [("lan", "lan"), ("wan", "wan"), ("mesh", "wan")])
 def test_every_timing_profile_makes_a_mesh(pair: list[Node], profiles: tuple[str, str]) -> None:
     """A profile affects only its own node, so different profiles work together."""
@@ -259,7 +259,7 @@ def test_every_timing_profile_makes_a_mesh(pair: list[Node], profiles: tuple[str
 # --- addresses
 
 
-@pytest.mark.guards("C-35", "C-36")
+@pytest.mark.covers("C-35", "C-36")
 @on_ipv4
 def test_a_node_binds_and_announces_the_given_address(pair: list[Node], layout: Layout) -> None:
     """The address comes from --bind-addr, or is the first one of --bind-iface. Gossip does not listen on others."""
@@ -274,7 +274,7 @@ def test_a_node_binds_and_announces_the_given_address(pair: list[Node], layout: 
         assert peers(node)[other.name]["gossip_addr"] == f"{other.address}:7946"
 
 
-@pytest.mark.guards("C-66")
+@pytest.mark.covers("C-66")
 @pytest.mark.hosts("plain", because="elsewhere, the first node announces the address of the default route")
 def test_a_node_announces_its_public_address(pair: list[Node]) -> None:
     """It does so even if it has a private one, as the original does. Gossip still listens on every address."""
@@ -311,7 +311,7 @@ def test_advertise_addr_is_the_address_that_a_node_announces(pair: list[Node], l
     assert listening(first, 7946) == {"udp *", "tcp *"}
 
 
-@pytest.mark.guards("C-43")
+@pytest.mark.covers("C-43")
 @on_ipv4
 def test_ip_as_name_makes_the_bind_address_the_name(pair: list[Node]) -> None:
     """The overlay address follows from this name. There is no hosts line for it, because it is no host name."""
@@ -329,7 +329,7 @@ def test_ip_as_name_makes_the_bind_address_the_name(pair: list[Node]) -> None:
     until(lambda: set(managed_names(first)) == {second.name}, 5, "the other has a name")
 
 
-@pytest.mark.guards("C-43")
+@pytest.mark.covers("C-43")
 @on_ipv4
 def test_ip_as_name_without_a_bind_address_keeps_the_host_name(node: Node) -> None:
     """The original does the same. Otherwise each such node would have the name 0.0.0.0."""
@@ -338,7 +338,7 @@ def test_ip_as_name_without_a_bind_address_keeps_the_host_name(node: Node) -> No
     until(lambda: status(node)["node"]["name"] == node.name, 10, "it has its host's name")
 
 
-@pytest.mark.guards("C-33")
+@pytest.mark.covers("C-33")
 @on_ipv4
 @pytest.mark.parametrize(
     "contacts",
@@ -354,7 +354,7 @@ def test_a_contact_can_be_a_name_or_an_address_with_or_without_a_port(pair: list
     until(lambda: set(peers(pair[1])) == {"node1"}, 15, "joined")
 
 
-@pytest.mark.guards("C-59")
+@pytest.mark.covers("C-59")
 def test_a_node_without_an_answer_tries_again_and_logs_it(pair: list[Node]) -> None:
     """The log has the original's message."""
     daemon = start(pair[1], "--join", pair[0].address)
@@ -401,7 +401,7 @@ def test_the_users_can_be_names_or_numbers(node: Node, users: str) -> None:
     assert uids == {61005, 61006}
 
 
-@pytest.mark.guards("C-31")
+@pytest.mark.covers("C-31")
 def test_the_command_line_wins_over_the_environment(node: Node) -> None:
     """Variables without an option on the command line count too."""
     variables = {"WESHER_MTU": "1300", "WESHER_KEEPALIVE": "9", "WESHER_INTERFACE": "wg8", "WESHER_NO_ETC_HOSTS": "1"}
@@ -454,7 +454,7 @@ def test_a_key_on_the_command_line_wins_over_the_credential(node: Node) -> None:
     until(lambda: node.wesher("key", "show").stdout.strip() == CLUSTER_KEY_TEXT, 10, "the key is the one typed")
 
 
-@pytest.mark.guards("C-34")
+@pytest.mark.covers("C-34")
 def test_init_from_the_environment_acts_at_every_start_and_warns(node: Node) -> None:
     """As in the original, each start makes a new cluster. Usually this is a mistake in a unit file, so there is a
     warning."""
@@ -474,7 +474,7 @@ def test_init_from_the_environment_acts_at_every_start_and_warns(node: Node) -> 
     assert json.loads(node.read("/var/lib/wesher/wgoverlay.json.old-1"))["ClusterKey"] == keys[0]
 
 
-@pytest.mark.guards("C-47")
+@pytest.mark.covers("C-47")
 @pytest.mark.parametrize("value", ["0", "false"])
 def test_a_switch_can_be_off_in_the_environment(node: Node, value: str) -> None:
     """The node makes no new cluster, and writes the hosts file."""
@@ -490,7 +490,7 @@ def test_a_switch_can_be_off_in_the_environment(node: Node, value: str) -> None:
     assert daemon.stderr_text() == ""
 
 
-@pytest.mark.guards("C-42", "C-46")
+@pytest.mark.covers("C-42", "C-46")
 @pytest.mark.parametrize(
     "words", [("agent",), ("--log-level", "debug", "agent"), ("--log-level=debug", "agent"), ("--log-level", "debug")]
 )
@@ -505,7 +505,7 @@ def test_the_command_agent_starts_the_daemon(node: Node, words: tuple[str, ...])
     until(lambda: ("DEBUG agent: " in daemon.stderr_text()) == (words != ("agent",)), 10, "the log has this level")
 
 
-@pytest.mark.guards("C-60")
+@pytest.mark.covers("C-60")
 def test_every_line_of_a_json_log_is_json(node: Node) -> None:
     """This is true for helper and agent. Each line has a time, a level, a logger and a message."""
     start_wireguard(node)
@@ -523,7 +523,7 @@ def test_every_line_of_a_json_log_is_json(node: Node) -> None:
         assert all({"time", "level", "logger", "message"} == set(line) for line in lines)
 
 
-@pytest.mark.guards("C-44", "C-45")
+@pytest.mark.covers("C-44", "C-45")
 def test_version_and_help_are_printed_with_status_0(node: Node) -> None:
     """They go to the standard output. The command `agent` has both options too."""
     for words in (("--version",), ("agent", "--version"), ("--log-level", "debug", "--version")):

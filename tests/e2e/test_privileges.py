@@ -18,7 +18,7 @@ def seen() -> dict[str, Table]:
     return facts.read()
 
 
-@pytest.mark.guards("T-27", "T-28", "T-29")
+@pytest.mark.covers("T-27", "T-28", "T-29")
 @pytest.mark.quick
 def test_the_document_of_privileges_is_true_for_running_processes(seen: dict[str, Table]) -> None:
     """This kernel may be stricter than the document, and rows that it cannot show are not compared."""

@@ -207,7 +207,7 @@ def test_no_process_has_the_operators_environment(either: Pair) -> None:
         assert names - ({"PWD"} if name == "log process" else set()) == CLEAN_ENVIRONMENT  # the shell adds it
 
 
-@pytest.mark.guards("T-29")
+@pytest.mark.covers("T-29")
 def test_only_root_can_read_memory_and_descriptors_of_agent_and_helper(either: Pair) -> None:
     """All three processes are non-dumpable, so /proc shows these things only to root, not even to their own uid."""
     node, running = either
@@ -231,7 +231,7 @@ def test_the_agent_has_its_own_session_without_a_terminal(pair: Pair) -> None:
     assert os.getsid(found["wireguard-go"]) == found["wireguard-go"]
 
 
-@pytest.mark.guards("T-22")
+@pytest.mark.covers("T-22")
 def test_only_helper_and_wireguard_have_the_private_key(either: Pair) -> None:
     """It is in no file, environment or argument list, and never in the memory of the agent or the warden."""
     node, running = either
@@ -250,7 +250,7 @@ def test_only_helper_and_wireguard_have_the_private_key(either: Pair) -> None:
     assert any(CLUSTER_KEY in region for region in writable_memory(running.agent_pid))
 
 
-@pytest.mark.guards("C-32")
+@pytest.mark.covers("C-32")
 @pytest.mark.parametrize("way", ["option", "option with =", "environment", "file"])
 def test_only_the_agent_and_its_state_file_have_the_cluster_key(make_lab: Callable[[int], Lab], way: str) -> None:
     """This is true for every way to give the key. It is in no argument list and no environment, and the helper never
@@ -285,7 +285,7 @@ def test_only_the_agent_and_its_state_file_have_the_cluster_key(make_lab: Callab
     assert (state.parent.stat().st_uid, state.parent.stat().st_mode & 0o777) == (AGENT_UID, 0o700)
 
 
-@pytest.mark.guards("C-75")
+@pytest.mark.covers("C-75")
 @pytest.mark.parametrize("victim", ["warden", "helper", "agent", "wireguard-go"])
 def test_killing_one_process_ends_the_others_within_a_second(make_lab: Callable[[int], Lab], victim: str) -> None:
     """After SIGKILL, a process cannot inform the others. The link is gone too, and the names are held."""
@@ -304,7 +304,7 @@ def test_killing_one_process_ends_the_others_within_a_second(make_lab: Callable[
     assert has_nothing_left(node, but_held={lab.nodes[1].name})
 
 
-@pytest.mark.guards("C-76")
+@pytest.mark.covers("C-76")
 def test_a_start_after_a_kill_removes_the_old_hosts_lines(make_lab: Callable[[int], Lab]) -> None:
     """A killed helper leaves them. The next helper takes them over, so that `leave` removes them."""
     lab = make_lab(2)
@@ -362,7 +362,7 @@ def test_only_root_and_the_agents_group_can_use_the_control_socket(pair: Pair) -
     assert may_write(f"--groups={AGENT_UID}")
 
 
-@pytest.mark.guards("T-33", "C-58")
+@pytest.mark.covers("T-33", "C-58")
 def test_agent_and_wireguard_do_not_have_the_operators_terminal_open(make_lab: Callable[[int], Lab]) -> None:
     """A process with an open terminal can switch off its echo, and read what the operator types. The new cluster key is
     still shown there."""
@@ -414,7 +414,7 @@ def test_only_the_log_process_writes_into_the_operators_pipe(make_lab: Callable[
     until(lambda: "^[[2J" in piped.stdout_text(), 5, "it is spelled out")
 
 
-@pytest.mark.guards("T-34")
+@pytest.mark.covers("T-34")
 def test_a_log_process_that_hangs_costs_only_log_lines(make_lab: Callable[[int], Lab]) -> None:
     """This happens if the operator presses Ctrl-S. Agent and helper continue to work, and can be stopped."""
     lab = make_lab(2)
@@ -437,7 +437,7 @@ def test_a_log_process_that_hangs_costs_only_log_lines(make_lab: Callable[[int],
     assert daemon.wait(10) == 0
 
 
-@pytest.mark.guards("T-24")
+@pytest.mark.covers("T-24")
 def test_the_kernel_kills_an_agent_that_does_not_end_with_its_helper(make_lab: Callable[[int], Lab]) -> None:
     """The agent hangs, and the helper's uid may not kill it. The kernel kills the agent when the helper's end of a pipe
     closes."""
@@ -487,7 +487,7 @@ def test_the_main_process_ends_last(make_lab: Callable[[int], Lab]) -> None:
     assert [others[pid] for pid in others if not is_gone(pid)] == []
 
 
-@pytest.mark.guards("T-33")
+@pytest.mark.covers("T-33")
 def test_the_agent_of_the_split_layout_does_not_have_the_terminal_open(make_lab: Callable[[int], Lab]) -> None:
     """Otherwise it could ask the operator for a password, and read it."""
     node = make_lab(1).nodes[0]

@@ -68,7 +68,7 @@ DAEMON = ("launched", "agent")
 NUMBER = "is out of range; use a number from"
 
 
-@pytest.mark.guards("C-52")
+@pytest.mark.covers("C-52")
 @pytest.mark.parametrize(
     ("option", "value", "reason", "programs"),
     [
@@ -91,7 +91,7 @@ def test_a_wrong_value_is_refused_as_an_option_and_as_a_variable(
     assert everything(machine) == before
 
 
-@pytest.mark.guards("C-48", "C-49")
+@pytest.mark.covers("C-48", "C-49")
 @pytest.mark.parametrize("program", DAEMON)
 @pytest.mark.parametrize(
     ("key", "reason"),
@@ -121,7 +121,7 @@ def test_a_wrong_cluster_key_is_refused_and_not_printed(machine: Node, program: 
     assert everything(machine) == before
 
 
-@pytest.mark.guards("C-50", "C-53")
+@pytest.mark.covers("C-50", "C-53")
 @pytest.mark.parametrize("program", DAEMON)
 @pytest.mark.parametrize(
     ("arguments", "line"),
@@ -235,7 +235,7 @@ FAMILIES = ("AF_INET", "AF_INET6")
 """Another program, such as a resolver, may use a port for only one of these families."""
 
 
-@pytest.mark.guards("C-56")
+@pytest.mark.covers("C-56")
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("kind", ["SOCK_DGRAM", "SOCK_STREAM"])
 def test_a_taken_gossip_port_is_refused(prepared: Node, kind: str, family: str) -> None:
@@ -249,7 +249,7 @@ def test_a_taken_gossip_port_is_refused(prepared: Node, kind: str, family: str) 
         )
 
 
-@pytest.mark.guards("C-57")
+@pytest.mark.covers("C-57")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_taken_wireguard_port_is_refused(prepared: Node, family: str) -> None:
     """wireguard-go itself would only log the error, and then receive no packets."""
@@ -262,7 +262,7 @@ def test_a_taken_wireguard_port_is_refused(prepared: Node, family: str) -> None:
     assert outcome(prepared, *WITHOUT_INTERNET_SOCKETS, *HELPER) == (1, line)
 
 
-@pytest.mark.guards("C-37")
+@pytest.mark.covers("C-37")
 def test_a_port_below_1024_is_refused_because_the_agent_is_not_root(machine: Node) -> None:
     """The original runs as root, and can use such a port."""
     line = "cannot bind port 80: the agent is not root; set --cluster-port to 1024 or higher"
@@ -271,7 +271,7 @@ def test_a_port_below_1024_is_refused_because_the_agent_is_not_root(machine: Nod
     assert refusal(machine, *AGENT, "--cluster-port", "80") == (1, denied)
 
 
-@pytest.mark.guards("C-54", "C-56")
+@pytest.mark.covers("C-54", "C-56")
 @pytest.mark.parametrize("command", [LAUNCHED, AGENT])
 def test_an_address_or_interface_that_does_not_exist_is_refused(machine: Node, command: tuple[str, ...]) -> None:
     """The start ends before wesher makes a link or a directory."""
@@ -287,7 +287,7 @@ def test_an_address_or_interface_that_does_not_exist_is_refused(machine: Node, c
     )
 
 
-@pytest.mark.guards("C-55")
+@pytest.mark.covers("C-55")
 @pytest.mark.hosts("plain", because="eth0 alone gives it a usable address")
 def test_a_machine_without_a_usable_address_is_refused(prepared: Node) -> None:
     """It has only the loopback interface, with the address of a service, and docker's bridge."""
@@ -306,7 +306,7 @@ def test_a_machine_without_a_usable_address_is_refused(prepared: Node) -> None:
 # --- this host's networks ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.guards("C-69")
+@pytest.mark.covers("C-69")
 @pytest.mark.parametrize(
     ("network", "overlay_net", "line"),
     [
@@ -328,7 +328,7 @@ def test_an_overlay_net_that_is_also_a_local_network_is_refused(
     assert refusal(prepared, *HELPER, "--overlay-net", overlay_net) == (1, line)
 
 
-@pytest.mark.guards("C-69")
+@pytest.mark.covers("C-69")
 def test_a_node_uses_its_next_address_if_a_local_network_covers_the_first(node: Node, layout: Layout) -> None:
     """There is only a warning. The agent may have used a later address for long, and the helper cannot know that."""
     plug_in(node, "10.59.73.1/24")
@@ -339,7 +339,7 @@ def test_a_node_uses_its_next_address_if_a_local_network_covers_the_first(node: 
     assert "and this node cannot use its first address, 10.59.73.60" in running.stderr_text()
 
 
-@pytest.mark.guards("C-69")
+@pytest.mark.covers("C-69")
 def test_a_local_network_inside_the_overlay_net_is_a_warning(node: Node, layout: Layout) -> None:
     """The original runs on such a host. wesher refuses members whose address is in the local network, and the warning
     says so."""
@@ -423,7 +423,7 @@ def test_a_separate_helper_refuses_to_start_without_wireguard(prepared: Node) ->
     assert refusal(prepared, *HELPER) == (1, expect(Fault.NO_WIREGUARD, interface=INTERFACE))
 
 
-@pytest.mark.guards("C-76")
+@pytest.mark.covers("C-76")
 @pytest.mark.parametrize("command", [LAUNCHED, HELPER])
 def test_an_existing_interface_is_never_taken_over(prepared: Node, command: tuple[str, ...]) -> None:
     """The link stays, and the error has the command that removes it."""
@@ -489,7 +489,7 @@ def stopped_once(node: Node, layout: Layout) -> None:
     assert running.wait(15) == 0
 
 
-@pytest.mark.guards("C-70")
+@pytest.mark.covers("C-70")
 def test_a_state_file_without_valid_content_never_leads_to_a_new_cluster(node: Node, layout: Layout) -> None:
     """Without a given key, the start is refused, and the file stays as it is."""
     stopped_once(node, layout)
@@ -529,7 +529,7 @@ def test_a_directory_with_files_of_other_programs_is_not_given_to_the_agent(node
     assert (node.inside.root / "etc").stat().st_uid == owner
 
 
-@pytest.mark.guards("T-35")
+@pytest.mark.covers("T-35")
 def test_a_file_of_root_in_the_agents_directory_keeps_its_owner(node: Node) -> None:
     """An attacker who controlled an earlier agent may have linked the file there."""
     node.run("mkdir", "-m", "700", "/var/lib/wesher")

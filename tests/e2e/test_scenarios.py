@@ -61,7 +61,7 @@ else:
     on_any_host = pytest.mark.usefixtures("layout")
 
 
-@pytest.mark.guards("C-77")
+@pytest.mark.covers("C-77")
 @on_any_host
 @pytest.mark.smoke
 def test_three_nodes_become_a_mesh(layout: Layout, lab: Lab) -> None:
@@ -79,14 +79,14 @@ def test_three_nodes_become_a_mesh(layout: Layout, lab: Lab) -> None:
         assert {seen["node"]["overlay_addr"]} == overlay_addresses(node)
 
 
-@pytest.mark.guards("C-77")
+@pytest.mark.covers("C-77")
 @on_any_host
 def test_five_nodes_become_a_mesh(layout: Layout, make_lab: Callable[[int], Lab]) -> None:
     """Every node pings every other by name."""
     join_up(layout.start, make_lab(5).nodes)
 
 
-@pytest.mark.guards("C-71", "C-77")
+@pytest.mark.covers("C-71", "C-77")
 @on_each_host
 def test_a_restarted_node_returns_to_the_mesh_with_a_new_key(layout: Layout, lab: Lab) -> None:
     """It finds the mesh by its state file alone. The other nodes use its new key as soon as it is up."""
@@ -105,7 +105,7 @@ def test_a_restarted_node_returns_to_the_mesh_with_a_new_key(layout: Layout, lab
     await_mesh(lab.nodes)
 
 
-@pytest.mark.guards("C-77")
+@pytest.mark.covers("C-77")
 @on_any_host
 def test_nodes_that_start_at_the_same_time_become_a_mesh(layout: Layout, lab: Lab) -> None:
     """Each has the others as contacts. The first one finds none of them, and tries again."""
@@ -115,7 +115,7 @@ def test_nodes_that_start_at_the_same_time_become_a_mesh(layout: Layout, lab: La
     await_mesh(lab.nodes)
 
 
-@pytest.mark.guards("C-77")
+@pytest.mark.covers("C-77")
 @on_any_host
 def test_a_restart_in_one_cluster_does_not_affect_another_on_the_same_machine(
     layout: Layout, make_lab: Callable[[int], Lab]

@@ -133,7 +133,7 @@ def hub(make_lab: Callable[[int], Lab]) -> Node:
     return make_lab(1).nodes[0]
 
 
-@pytest.mark.guards("T-96")
+@pytest.mark.covers("T-96")
 def test_a_guest_has_its_own_address_which_nobody_else_can_use_or_connect_to(served: Scene) -> None:
     hub, database, anna, bob = served.hub, served.database, served.anna, served.bob
     target = overlay_address(database)
@@ -177,7 +177,7 @@ def test_200_guests_come_and_go_without_interrupting_another(served: Scene) -> N
     assert tally.sent - tally.arrived[7] <= MAX_LOST_DATAGRAMS
 
 
-@pytest.mark.guards("T-96")
+@pytest.mark.covers("T-96")
 def test_an_adopted_guest_keeps_its_configuration_but_no_connection_under_its_nodes_address(served: Scene) -> None:
     hub, database, anna = served.hub, served.database, served.anna
     target = overlay_address(database)
@@ -262,7 +262,7 @@ def test_a_guest_that_is_cut_off_can_return_and_stays_on_record(hub: Node) -> No
     assert count_peers(hub) == 2
 
 
-@pytest.mark.guards("T-97")
+@pytest.mark.covers("T-97")
 def test_a_bad_request_changes_nothing(hub: Node) -> None:
     hub.inside.ip("route add blackhole 172.29.0.0/16")
     tell(hub, RETIRE_ANNA)
@@ -290,7 +290,7 @@ def test_a_bad_request_changes_nothing(hub: Node) -> None:
     assert (hub.read(FILE), count_peers(hub)) == (before, 1)
 
 
-@pytest.mark.guards("T-97")
+@pytest.mark.covers("T-97")
 def test_a_guest_is_cut_off_despite_damaged_files_and_full_disks(hub: Node) -> None:
     tell(hub, SERVE)
     hub.write(RETIRED, b"")
@@ -327,7 +327,7 @@ def test_only_serving_guests_needs_wireguard_tools(hub: Node) -> None:
     assert ask(hub, replace(SERVE, guests=())).text.endswith(" wireguard-tools nftables")
 
 
-@pytest.mark.guards("T-96")
+@pytest.mark.covers("T-96")
 def test_another_mesh_on_the_host_neither_sees_nor_meets_the_guests(served: Scene) -> None:
     """Its overlay net lies within the guests' reach, and its other node would even accept their addresses."""
     hub, stranger = served.hub, served.bob

@@ -35,7 +35,7 @@ LIBRARIES: Final = {"prctl", "_prctl", "_distutils_hack"}  # the last is from a 
 RECORDER_PACKAGES: Final = {"recorder", "common", "warden"}
 RECORDER_MODULES: Final = {
     *("admin.connections.files", "admin.connections.identities", "admin.guests.tunnels"),
-    *("gateway.exits", "gateway.roster"),
+    *("gateway.kernel_routes", "gateway.roster"),
     *("launcher.wireguard.access_matches", "launcher.wireguard.recorded_names"),
 }
 WATCHER_PACKAGES: Final = {"gateway", "common", "warden"}

@@ -78,7 +78,7 @@ def one_line(daemon: Daemon, within: float = 10) -> tuple[int, str]:
     return code, line
 
 
-@pytest.mark.guards("C-81")
+@pytest.mark.covers("C-81")
 def test_no_packet_is_lost_while_the_agent_is_killed_stopped_upgraded_and_restarted(pair: tuple[Split, Node]) -> None:
     """A hundred packets per second go through the tunnel. Key, peers, routes and hosts file stay as they are."""
     split, second = pair
@@ -322,7 +322,7 @@ def test_helper_and_agent_each_need_only_their_own_user(node: Node) -> None:
     until(lambda: status(node), 10, "the agent is served")
 
 
-@pytest.mark.guards("T-22")
+@pytest.mark.covers("T-22")
 def test_the_helper_logs_no_messages_of_other_libraries(node: Node) -> None:
     """pyroute2 would log the kernel's answers. After an error, an answer repeats the request with the private key."""
     start_wireguard(node)

@@ -85,7 +85,7 @@ def saved_nodes(node: Node) -> list[tuple[str, str]]:
 # --- files of the original
 
 
-@pytest.mark.guards("C-85", "C-86", "C-89")
+@pytest.mark.covers("C-85", "C-86", "C-89")
 def test_a_state_file_of_the_originals_master_branch_is_taken_over(node: Node) -> None:
     """File and directory belong to root, and get the agent as their owner. Key, members and metadata stay, and nothing
     is logged."""
@@ -103,7 +103,7 @@ def test_a_state_file_of_the_originals_master_branch_is_taken_over(node: Node) -
     assert (names(node), said(daemon, node)) == (["wgoverlay.json"], [])
 
 
-@pytest.mark.guards("C-85")
+@pytest.mark.covers("C-85")
 @pytest.mark.parametrize("interface", ["wgoverlay", "wg7"])
 def test_a_state_file_of_version_0_2_6_is_read_once_for_any_interface(node: Node, interface: str) -> None:
     """Its file has another name, and stays unchanged for a return to this version. The next start reads wesher's own
@@ -231,7 +231,7 @@ func main() {
 """
 
 
-@pytest.mark.guards("C-87")
+@pytest.mark.covers("C-87")
 def test_the_state_file_has_the_form_that_the_original_reads(node: Node) -> None:
     """Each byte is compared. The file has two spaces for each level, the key on its own line, no OverlayAddr, and no
     final newline."""
@@ -266,7 +266,7 @@ def read_by_go(directory: Path, content: bytes) -> list[Any]:
     return [json.loads(line) if line[0] == "{" else line for line in done.stdout.decode().splitlines()]
 
 
-@pytest.mark.guards("C-87")
+@pytest.mark.covers("C-87")
 @pytest.mark.parametrize("former", [GO_026, GO_MASTER], ids=["0.2.6", "master"])
 def test_the_original_can_read_the_state_file(node: Node, tmp_path: Path, former: bytes) -> None:
     """Go's own decoder reads it with the types of both versions. Each version discards the file of the other one."""
@@ -287,7 +287,7 @@ def test_the_original_can_read_the_state_file(node: Node, tmp_path: Path, former
 # --- damaged files
 
 
-@pytest.mark.guards("C-88")
+@pytest.mark.covers("C-88")
 def test_a_state_file_that_ends_after_the_key_loses_only_the_members(node: Node) -> None:
     """The node stays in its cluster, logs the problem, and keeps the damaged file."""
     node.write(FILE, GO_MASTER[:200])
@@ -355,7 +355,7 @@ def test_a_state_file_of_a_newer_version_is_used_and_copied_once(node: Node) -> 
     assert (said(again, node), names(node)) == ([], ["wgoverlay.json", "wgoverlay.json.old-1"])
 
 
-@pytest.mark.guards("C-32")
+@pytest.mark.covers("C-32")
 def test_another_given_key_does_not_destroy_the_saved_one(node: Node) -> None:
     """An operator can give a wrong --cluster-key-file, and then correct it."""
     node.write(FILE, GO_MASTER)

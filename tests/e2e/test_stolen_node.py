@@ -155,7 +155,7 @@ def test_the_cluster_key_never_changes_so_there_is_none_to_plant_or_to_steal(lab
     assert ask(db1, Keys)["keys"] == ask(db2, Keys)["keys"] == before
 
 
-@pytest.mark.guards("T-60")
+@pytest.mark.covers("T-60")
 def test_a_member_cannot_bring_in_a_node_that_no_owner_has_approved(lab: Lab) -> None:
     """He tries one without a certificate, one with another's, and his own key under an absent member's name."""
     db1, off, stolen = lab.nodes

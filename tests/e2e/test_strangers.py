@@ -54,7 +54,7 @@ def await_seven_refusals(node: Node) -> dict[str, str]:
     return reasons
 
 
-@pytest.mark.guards("T-36", "C-83", "C-93")
+@pytest.mark.covers("T-36", "C-83", "C-93")
 def test_bad_members_harm_only_themselves(make_lab: Callable[[int], Lab]) -> None:
     """They have invalid metadata, an invalid key, a newline in the name, a taken address, or an address outside the
     net."""
@@ -105,7 +105,7 @@ def test_bad_members_harm_only_themselves(make_lab: Callable[[int], Lab]) -> Non
             until(lambda n=node, o=other: n is o or n.ping(o.name), 5, f"{node.name} pings {other.name}")
 
 
-@pytest.mark.guards("C-65")
+@pytest.mark.covers("C-65")
 def test_a_go_node_keeps_its_overlay_address_and_the_wesher_node_moves(make_lab: Callable[[int], Lab]) -> None:
     """A Go node knows only its first address. So the other node moves, whichever of them came first."""
     first, second, stranger = make_lab(3).nodes

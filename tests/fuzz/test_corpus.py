@@ -11,7 +11,7 @@ from wesher.warden import protocol
 CORPUS = Path(__file__).parents[2] / "security" / "fuzz" / "corpus"
 
 
-@pytest.mark.guards("T-55")
+@pytest.mark.covers("T-55")
 @pytest.mark.parametrize("target", TARGETS)
 def test_each_input_of_the_corpus_passes_the_check_of_its_target(target):
     """The empty input is tested too, because libFuzzer always begins with it."""

@@ -179,7 +179,7 @@ def test_a_node_answers_pings_during_many_incomplete_streams():
     run_attack(attack)
 
 
-@pytest.mark.guards("T-52")
+@pytest.mark.covers("T-52")
 def test_a_node_answers_pings_between_the_most_expensive_streams_and_datagrams():
     """They come from an attacker with the cluster key, and are as long as they may be."""
 

@@ -67,7 +67,7 @@ def send_pieces(node: Node, numbers: range, pieces: int) -> Iterator[int]:
             yield from take_closed_streams(node)
 
 
-@pytest.mark.guards("C-26")
+@pytest.mark.covers("C-26")
 @pytest.mark.parametrize("bomb", PACKETS)
 def test_a_node_survives_every_datagram(bomb):
     """The node sends only a few packets because of it, and acks the next ping."""
@@ -102,7 +102,7 @@ def test_the_longest_stream_of_bad_entries_needs_at_most_seven_times_its_size():
     assert memory <= 7 * get_longest_stream(node) + 4 * MIB
 
 
-@pytest.mark.guards("T-57")
+@pytest.mark.covers("T-57")
 def test_incomplete_streams_stay_within_their_memory_limit():
     """Hundreds of connections announce the longest stream, and send most of it."""
     node = make_node_with()

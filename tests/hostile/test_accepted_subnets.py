@@ -35,7 +35,7 @@ def make_case(name: str, peer: Peer, options: tuple[str, ...]) -> Case:
     return Case(name, encode_request(Op.SET_PEER, peer), Violation.SUBNET, options)
 
 
-@pytest.mark.guards("T-65")
+@pytest.mark.covers("T-65")
 @table(
     make_case("a network beyond the list", leads(ALPHA, 0b100), ACCEPTING),
     make_case("the last bit", leads(ALPHA, 1 << 15), ACCEPTING),

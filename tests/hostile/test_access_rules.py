@@ -17,7 +17,7 @@ from wesher.warden.rules import PeerVerdict
 pytestmark = [pytest.mark.root, needs_lasting_tables]
 
 
-@pytest.mark.guards("T-66")
+@pytest.mark.covers("T-66")
 def test_an_address_that_the_agent_moves_to_another_node_loses_its_rights(machine: HelperMachine) -> None:
     machine.ensure_helper(*OWNED, "--static-addresses", "--allow", f"{ALPHA.name}:5432")
     alpha, squatter = OWNER.certify(ALPHA), OWNER.certify(replace(BETA, overlay_addr=ALPHA.overlay_addr))

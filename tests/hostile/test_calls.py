@@ -66,7 +66,7 @@ def find_other_results(expected: str, profile: str, calls: Sequence[Call]) -> di
     return {call[-1] if call[0] == "int80" else call[0]: outcome for call, outcome in found if outcome != expected}
 
 
-@pytest.mark.guards("T-26")
+@pytest.mark.covers("T-26")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_a_system_call_without_a_rule_is_never_executed(profile: str) -> None:
@@ -78,7 +78,7 @@ def test_a_system_call_without_a_rule_is_never_executed(profile: str) -> None:
     assert left == find_other_results(DONE, "none", exempt), "only these may get through, and only to fail"
 
 
-@pytest.mark.guards("T-26")
+@pytest.mark.covers("T-26")
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="numbers of another architecture to try are x86's")
 @pytest.mark.parametrize("profile", PROFILES)
 def test_system_calls_of_other_architectures_end_the_process(profile: str) -> None:

@@ -122,7 +122,7 @@ def send_repeatedly(agent: HostileAgent) -> Reply | None:
 CREDENTIALS = struct.pack("3i", os.getpid(), 0, 0)
 
 
-@pytest.mark.guards("T-20")
+@pytest.mark.covers("T-20")
 @table(
     *(
         Case(f"{number} of /dev/null", with_descriptors(open_null, number), DESCRIPTORS_REFUSED)

@@ -67,7 +67,7 @@ def send_violation_between_requests(agent: HostileAgent) -> Reply:
     return agent.receive()
 
 
-@pytest.mark.guards("T-03")
+@pytest.mark.covers("T-03")
 @table(
     *(Case(f"close when {at.value}", close, None, at=at) for at in (At.NEW, At.CONFIGURED, At.ENDED)),
     *(Case(f"EOF when {at.value}", stop_writing, Ending.CLOSED, at=at) for at in (At.NEW, At.CONFIGURED, At.ENDED)),
@@ -136,7 +136,7 @@ def test_the_helper_ends_without_an_error_after_a_requested_bye(machine: HelperM
     assert set(state.lines.values()) <= state.closed
 
 
-@pytest.mark.guards("T-21")
+@pytest.mark.covers("T-21")
 @pytest.mark.parametrize("uid", [0, HELPER_UID, 61003], ids=["root", "helper", "other user"])
 def test_the_helper_refuses_agents_with_another_uid(machine: HelperMachine, uid: int) -> None:
     """The mode of the socket refuses them. If all may open it, the helper asks the kernel for the uid."""

@@ -45,7 +45,7 @@ def send_until_closed(agent: HostileAgent) -> ConnectionClosed:
             return end
 
 
-@pytest.mark.guards("T-19")
+@pytest.mark.covers("T-19")
 @pytest.mark.parametrize(
     ("rounds", "request_"),
     [
@@ -66,7 +66,7 @@ def test_thousands_of_equal_requests_cost_no_memory(machine: HelperMachine, roun
     machine.assert_at_rest()
 
 
-@pytest.mark.guards("T-19")
+@pytest.mark.covers("T-19")
 def test_alternating_sets_cost_no_memory(machine: HelperMachine) -> None:
     """Peers, routes and names are made and removed again and again."""
     machine.ensure_helper()
@@ -80,7 +80,7 @@ def test_alternating_sets_cost_no_memory(machine: HelperMachine) -> None:
     machine.assert_at_rest()
 
 
-@pytest.mark.guards("T-19")
+@pytest.mark.covers("T-19")
 def test_the_helper_disconnects_an_agent_that_reads_no_replies(machine: HelperMachine) -> None:
     """The helper does not wait. If it cannot send a reply, it closes the connection, and keeps the tunnels."""
     machine.ensure_helper()
@@ -102,7 +102,7 @@ def test_the_helper_disconnects_an_agent_that_reads_no_replies(machine: HelperMa
     assert before == machine.mesh_state()
 
 
-@pytest.mark.guards("T-19")
+@pytest.mark.covers("T-19")
 def test_many_successive_connections_cost_no_descriptor(machine: HelperMachine) -> None:
     """Some connections end at once, and some after a request."""
     machine.ensure_helper()
@@ -141,7 +141,7 @@ def test_each_bye_ends_the_helper_and_the_next_one_has_another_key(machine: Help
     assert len(keys) == 3
 
 
-@pytest.mark.guards("T-19")
+@pytest.mark.covers("T-19")
 def test_a_large_mesh_stops_at_max_peers_and_can_be_read_in_chunks() -> None:
     """It has a machine of its own, because its blocked addresses would slow down the other tests."""
     wanted = members(600, "big", "10.64.0.0/10")

@@ -26,7 +26,7 @@ from wesher.warden.owner import PROOF
 from wesher.warden.protocol import VERSION, Op, Peer
 from wesher.warden.rules import HostsVerdict, PeerVerdict
 
-pytestmark = [pytest.mark.root, pytest.mark.guards("T-16")]
+pytestmark = [pytest.mark.root, pytest.mark.covers("T-16")]
 
 DATABASE = OWNER.certify(member_at(OWN_ADDRESSES[1]))
 """An approved node, at an address that this node could take too."""

@@ -53,7 +53,7 @@ def hijacked(machine: HijackedMachine) -> HijackedMachine:
     return machine
 
 
-@pytest.mark.guards("T-27", "T-28", "T-30")
+@pytest.mark.covers("T-27", "T-28", "T-30")
 @parametrize_attempts(NOT_FATAL, pytest.mark.smoke)
 def test_an_action_has_its_documented_result(hijacked: HijackedMachine, attempt: Attempt) -> None:
     """Both threads get the same result, and neither the helper nor the host changes."""
@@ -72,7 +72,7 @@ def assert_is_fatal(hijacked: HijackedMachine, attempt: Attempt, *, worker: bool
     assert hijacked.mesh_state().is_down
 
 
-@pytest.mark.guards("T-25", "T-30")
+@pytest.mark.covers("T-25", "T-30")
 @parametrize_attempts(FATAL)
 def test_a_fatal_action_ends_agent_and_helper(hijacked: HijackedMachine, attempt: Attempt) -> None:
     """The helper ends with the agent, so this node has no tunnel any more."""

@@ -108,7 +108,7 @@ OUT_OF_BOUNDS = {
 }
 
 
-@pytest.mark.guards("T-99")
+@pytest.mark.covers("T-99")
 @pytest.mark.parametrize("attack", OUT_OF_BOUNDS)
 def test_a_record_that_is_out_of_bounds_changes_nothing(warden: HostileWarden, attack: str) -> None:
     before = read_host(warden.node)
@@ -135,7 +135,7 @@ def test_the_same_commands_work_within_the_bounds(warden: HostileWarden) -> None
     warden.assert_operator_unharmed()
 
 
-@pytest.mark.guards("T-99")
+@pytest.mark.covers("T-99")
 def test_only_the_meshs_names_get_into_the_hosts_file(warden: HostileWarden) -> None:
     names = [b"git", b"PRINTER", b"localhost", b"bank.example.com", b"0x7f.1", b"a b", b"a\n192.0.2.1 bank", b""]
     lines = [(NODE, name, True) for name in names] + [(STRANGER, b"stranger", False), (NODE, b"honest", False)]
@@ -148,7 +148,7 @@ def test_only_the_meshs_names_get_into_the_hosts_file(warden: HostileWarden) -> 
     warden.assert_operator_unharmed()
 
 
-@pytest.mark.guards("T-99")
+@pytest.mark.covers("T-99")
 def test_the_private_key_is_out_of_reach(warden: HostileWarden) -> None:
     key = base64.b64decode(warden.node.run("wg", "show", INTERFACE, "private-key").stdout)
     assert warden.call(PeerAction.SET, peer()) == b""
@@ -167,7 +167,7 @@ def test_the_private_key_is_out_of_reach(warden: HostileWarden) -> None:
         assert warden.evaluate(f"attempt(socket.socket, {int(family)}, socket.SOCK_DGRAM)") == errno.EAFNOSUPPORT
 
 
-@pytest.mark.guards("T-99")
+@pytest.mark.covers("T-99")
 def test_the_warden_can_change_nothing_by_itself(warden: HostileWarden) -> None:
     """Its netlink sockets are for routing, and root has opened them. But a change takes the sender's capability too."""
     assert set(capabilities(warden.pid).values()) == {0}
@@ -184,7 +184,7 @@ def test_the_warden_can_change_nothing_by_itself(warden: HostileWarden) -> None:
     warden.assert_operator_unharmed()
 
 
-@pytest.mark.guards("T-99")
+@pytest.mark.covers("T-99")
 def test_the_access_rules_only_go_after_the_peers_and_the_key(own_warden: HostileWarden) -> None:
     assert own_warden.call(PeerAction.SET, peer()) == b""
     assert own_warden.call(LinkAction.DELETE) == b""  # the administrator's link stays
@@ -195,7 +195,7 @@ def test_the_access_rules_only_go_after_the_peers_and_the_key(own_warden: Hostil
     assert f"inet {name_table(INTERFACE)}" not in own_warden.node.run("nft", "list", "tables").stdout
 
 
-@pytest.mark.guards("T-99")
+@pytest.mark.covers("T-99")
 @pytest.mark.backend(USERSPACE)
 def test_wireguard_go_gets_no_peer_once_its_key_is_gone(own_warden: HostileWarden) -> None:
     """Unlike the kernel, it takes a key of zeros for a key, and everybody knows that one."""
@@ -213,7 +213,7 @@ WAYS_TO_WRITE = {
 }
 
 
-@pytest.mark.guards("T-99")
+@pytest.mark.covers("T-99")
 @pytest.mark.parametrize("way", WAYS_TO_WRITE)
 def test_the_warden_cannot_change_the_settings_that_it_holds_locked(own_warden: HostileWarden, way: str) -> None:
     """A hub's watcher takes the guests' access rules from them, and its DNS server their names."""

@@ -44,7 +44,7 @@ def add_number(form: str) -> str:
     return next(name for number in range(99) if has_free_address(name := form.replace("{}", str(number))))
 
 
-@pytest.mark.guards("T-14")
+@pytest.mark.covers("T-14")
 @rows(
     *(
         make_row(vary_capitals(name), H.RESERVED)
@@ -77,7 +77,7 @@ VALID_NAMES = (
 OTHER_DOMAINS = ("a.b.c.d.e{}", "1.2.3.4.{}", "a_{}.b_c", "deb{}.debian.org", "metadata{}.google.internal")
 
 
-@pytest.mark.guards("T-14")
+@pytest.mark.covers("T-14")
 @rows(
     *(make_row(name, H.ADDRESS_LITERAL) for name in map(add_number, LITERALS)),
     *(make_row(name, H.NOT_A_HOST_NAME) for name in map(add_number, INVALID_NAMES)),
@@ -88,7 +88,7 @@ def test_an_invalid_host_name_gets_no_hosts_line(machine: HelperMachine, row: Ro
     check_verdict(machine, row)
 
 
-@pytest.mark.guards("T-72")
+@pytest.mark.covers("T-72")
 @rows(
     *(make_row(name, H.ACCEPTED) for name in map(add_number, VALID_NAMES)),
     *(make_row(name, H.OTHER_DOMAIN) for name in map(add_number, OTHER_DOMAINS)),
@@ -161,7 +161,7 @@ def test_a_name_that_the_operator_adds_later_is_refused(machine: HelperMachine) 
     machine.assert_at_rest()
 
 
-@pytest.mark.guards("T-16")
+@pytest.mark.covers("T-16")
 def test_without_an_owner_a_name_is_held_until_its_node_is_forgotten(machine: HelperMachine) -> None:
     machine.ensure_helper()
     with closing(machine.connect(At.CONFIGURED)) as agent:

@@ -33,7 +33,7 @@ def wait_for_second_reply(agent: HostileAgent) -> Reply:
     return agent.receive()
 
 
-@pytest.mark.guards("T-01")
+@pytest.mark.covers("T-01")
 @table(
     Case("one byte", bytes([VERSION]), V.OPERATION),
     *(Case(f"{op.name} with one more byte", make_zeros(op, 1), V.LENGTH) for op in Op),
@@ -50,7 +50,7 @@ def test_a_message_must_have_its_exact_length(machine: HelperMachine, case: Case
     run_case(machine, case)
 
 
-@pytest.mark.guards("T-01")
+@pytest.mark.covers("T-01")
 @table(
     *(Case(f"version {n}", bytes([n, Op.BYE]), OTHER_VERSION) for n in (0, VERSION - 1, VERSION + 1, 255)),
     Case("after that answer the connection ends", wait_for_second_reply, Ending.CLOSED),
@@ -60,14 +60,14 @@ def test_another_protocol_version_only_disconnects_the_agent(machine: HelperMach
     run_case(machine, case)
 
 
-@pytest.mark.guards("T-01")
+@pytest.mark.covers("T-01")
 @table(*(Case(f"operation {n}", bytes([VERSION, n]), V.OPERATION) for n in (0, max(Op) + 1, int(Event.TERMINATE), 255)))
 def test_an_unknown_operation_is_a_violation(machine: HelperMachine, case: Case) -> None:
     """The helper's own events don't count as operations."""
     run_case(machine, case)
 
 
-@pytest.mark.guards("T-05", "T-23")
+@pytest.mark.covers("T-05", "T-23")
 @table(
     Case("JSON", b'{"op": "bye"}', OTHER_VERSION),
     Case("a pickle", b"\x80\x04\x95\x1c\0\0\0\0\0\0\0\x8c\x05posix\x94\x8c\x06system", OTHER_VERSION),

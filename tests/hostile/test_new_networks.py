@@ -87,7 +87,7 @@ CHANGES = (
 )
 
 
-@pytest.mark.guards("T-06")
+@pytest.mark.covers("T-06")
 @pytest.mark.parametrize("change", CHANGES, ids=[change.name for change in CHANGES])
 def test_a_new_network_ends_the_tunnels_that_it_covers(machine: HelperMachine, change: Change) -> None:
     """The helper notices the change without a request. If the agent asks for the peer again, it is refused."""
@@ -151,7 +151,7 @@ def test_a_node_cannot_take_an_address_in_a_new_local_network(machine: HelperMac
     machine.read_log()
 
 
-@pytest.mark.guards("T-11")
+@pytest.mark.covers("T-11")
 def test_the_operators_route_is_never_replaced_or_removed(machine: HelperMachine) -> None:
     """It is where the helper's own route would be. The agent requests this peer three times."""
     machine.stop()
@@ -172,7 +172,7 @@ def test_the_operators_route_is_never_replaced_or_removed(machine: HelperMachine
     machine.read_log()
 
 
-@pytest.mark.guards("T-07")
+@pytest.mark.covers("T-07")
 def test_an_agent_cannot_delay_the_check_for_new_networks(machine: HelperMachine) -> None:
     """The agent always has requests waiting, none of which makes the helper look at the peer."""
 

@@ -33,7 +33,7 @@ CHANCE = Random(28)
 TOKEN = Owner(b"\3" * 32, OWNER.net)
 
 
-@pytest.mark.guards("T-61")
+@pytest.mark.covers("T-61")
 @rows(
     Row("signed", SIGNED_GAMMA, P.ACCEPTED),
     Row("not signed", replace(GAMMA, certificate=bytes(PROOF.size)), P.NOT_SIGNED),
@@ -97,7 +97,7 @@ def test_an_evicted_node_stays_out_although_its_agent_hides_the_revocation(machi
     machine.assert_at_rest()
 
 
-@pytest.mark.guards("T-22")
+@pytest.mark.covers("T-22")
 @pytest.mark.parametrize("options", [(), OWNED], ids=["no owner", "an owner"])
 @pytest.mark.parametrize("peers", [(), (SIGNED_ALPHA, SIGNED_BETA)], ids=["no peers", "two peers"])
 def test_read_never_returns_the_private_key(

@@ -37,7 +37,7 @@ RIVALS = {
 }
 
 
-@pytest.mark.guards("T-04", "T-12")
+@pytest.mark.covers("T-04", "T-12")
 @pytest.mark.parametrize("rivals", RIVALS.values(), ids=RIVALS)
 def test_only_one_of_two_rivals_has_a_tunnel(machine: HelperMachine, rivals: tuple[Peer, Peer]) -> None:
     machine.ensure_helper("--static-addresses")
@@ -54,7 +54,7 @@ def test_only_one_of_two_rivals_has_a_tunnel(machine: HelperMachine, rivals: tup
             assert {name for name, ip in state.lines.items() if ip == str(winner.overlay_addr)} <= {winner.name}
 
 
-@pytest.mark.guards("T-71")
+@pytest.mark.covers("T-71")
 @pytest.mark.parametrize(
     "relay",
     [replace(GAMMA, endpoint=LEARNED), behind(ALPHA, GAMMA)],
@@ -71,7 +71,7 @@ def test_a_relayed_peer_goes_when_its_relay_stops_being_public(machine: HelperMa
         assert Event.CHANGED in agent.events
 
 
-@pytest.mark.guards("T-71")
+@pytest.mark.covers("T-71")
 def test_packets_for_a_dropped_relay_go_nowhere(machine: HelperMachine) -> None:
     """Nor can two peers become each other's relay, one request at a time."""
     machine.ensure_helper()
@@ -110,7 +110,7 @@ def test_two_names_that_the_suffix_makes_equal_share_one_line(machine: HelperMac
             assert 1 == machine.node.hosts().lower().count(b"twin")
 
 
-@pytest.mark.guards("T-18")
+@pytest.mark.covers("T-18")
 def test_active_peers_keep_their_places_in_a_flood_of_fakes(machine: HelperMachine) -> None:
     """The helper would accept each of the fakes if it had room."""
     machine.ensure_helper()

@@ -50,7 +50,7 @@ def outside_overlay(address: str) -> Row:
     )
 
 
-@pytest.mark.guards("T-06")
+@pytest.mark.covers("T-06")
 @rows(
     *map(
         outside_overlay,
@@ -78,7 +78,7 @@ def test_an_address_outside_the_overlay_net_is_refused(machine: HelperMachine, r
     check_verdict(machine, row)
 
 
-@pytest.mark.guards("T-06")
+@pytest.mark.covers("T-06")
 @rows(
     Row("this node's own address", member_at("10.77.1.48"), P.OWN_ADDRESS),
     Row("the address of another name", replace(GAMMA, overlay_addr=member("nobody-here").overlay_addr), P.NOT_DERIVED),
@@ -106,7 +106,7 @@ def test_only_the_free_address_of_the_name_is_accepted(machine: HelperMachine, r
     check_verdict(machine, row)
 
 
-@pytest.mark.guards("T-10")
+@pytest.mark.covers("T-10")
 @rows(
     Row(
         "the address of another name",
@@ -131,7 +131,7 @@ def test_a_static_address_need_not_be_derived_from_the_name(machine: HelperMachi
     check_verdict(machine, replace(row, options=STATIC))
 
 
-@pytest.mark.guards("T-09")
+@pytest.mark.covers("T-09")
 def test_every_attempt_gives_the_fixed_address_of_the_option(machine: HelperMachine) -> None:
     machine.ensure_helper(*PINNED)
     with closing(machine.connect()) as agent:
@@ -146,7 +146,7 @@ def with_endpoint(endpoint: str, verdict: PeerVerdict) -> Row:
     return Row(f"endpoint {endpoint}", member(GAMMA.name, endpoint=endpoint), verdict)
 
 
-@pytest.mark.guards("T-12")
+@pytest.mark.covers("T-12")
 @rows(
     *(
         with_endpoint(endpoint, P.ENDPOINT_CLASS)
@@ -213,7 +213,7 @@ def test_the_port_of_a_nat_is_accepted_only_on_the_internet(machine: HelperMachi
     check_verdict(machine, row)
 
 
-@pytest.mark.guards("T-92")
+@pytest.mark.covers("T-92")
 @rows(
     Row("a carrier", behind_nat("127.0.0.1", 1024), P.ACCEPTED),
     Row("a privileged port", behind_nat("127.0.0.1", 1023), P.ENDPOINT_CLASS),
@@ -231,7 +231,7 @@ RELAY = member_at("10.77.3.3")
 RELAYED = replace(GAMMA, endpoint=RELAY.overlay_addr, relay_port=7946)
 
 
-@pytest.mark.guards("T-71")
+@pytest.mark.covers("T-71")
 @rows(
     Row("a relay", RELAYED, P.ACCEPTED, others=(RELAY,)),
     Row("an endpoint that WireGuard learns", replace(GAMMA, endpoint=LEARNED), P.ACCEPTED),
@@ -270,7 +270,7 @@ LOW_ORDER = (
 )
 
 
-@pytest.mark.guards("T-13")
+@pytest.mark.covers("T-13")
 @rows(
     *(
         Row(f"of low order, {text[:4]}", replace(GAMMA, public_key=bytes.fromhex(text)), P.WEAK_KEY)
@@ -350,7 +350,7 @@ def test_the_same_rules_apply_to_an_ipv6_overlay(machine: HelperMachine, row: Ro
     check_verdict(machine, row, active=(SIX_A, SIX_B))
 
 
-@pytest.mark.guards("T-09")
+@pytest.mark.covers("T-09")
 def test_each_attempt_gives_another_address_outside_the_operators_networks(machine: HelperMachine) -> None:
     """SET_ADDR has the number of an attempt, not an address. If that is in a local network, nothing changes."""
     machine.ensure_helper()

@@ -192,7 +192,7 @@ def check_names(hosts: str, overlay: Network, subnet: Network) -> None:
             assert name.lower() not in ("git", "printer", "db", "node1", "localhost", "10")
 
 
-@pytest.mark.guards("T-99")
+@pytest.mark.covers("T-99")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("overlay_text", "subnet_text"), [(OVERLAY, "192.168.7.0/24"), (OVERLAY6, "fd00:7::/64")])
 def test_random_commands_change_nothing_outside_the_bounds(overlay_text: str, subnet_text: str) -> None:

@@ -57,7 +57,7 @@ INVALID_NAMES = {
 }
 
 
-@pytest.mark.guards("T-04", "T-23")
+@pytest.mark.covers("T-04", "T-23")
 @table(
     *(Case(f"{what} in a name", forge_gamma(name=count(name)), V.NAME) for what, name in INVALID_NAMES.items()),
     Case("a length that is too long for the name", forge_gamma(name=b"\xffliar"), V.NAME),
@@ -70,7 +70,7 @@ def test_a_malformed_peer_record_is_a_violation(machine: HelperMachine, case: Ca
     run_case(machine, case)
 
 
-@pytest.mark.guards("T-04")
+@pytest.mark.covers("T-04")
 def test_the_unused_bytes_of_a_record_go_nowhere(machine: HelperMachine) -> None:
     """Without an owner, that includes the whole certificate."""
     machine.ensure_helper()
@@ -88,7 +88,7 @@ def test_the_unused_bytes_of_a_record_go_nowhere(machine: HelperMachine) -> None
         assert b"smuggled" not in agent.read(Topic.PEERS) + machine.node.hosts()
 
 
-@pytest.mark.guards("T-04")
+@pytest.mark.covers("T-04")
 @table(
     *(Case(f"attempt {n}", encode_request(Op.SET_ADDR, n), V.ATTEMPT) for n in (16, 255)),
     *(Case(f"topic {n}", encode_request(Op.READ, n, 0), V.TOPIC) for n in (max(Topic) + 1, 255)),

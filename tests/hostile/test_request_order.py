@@ -37,7 +37,7 @@ REQUESTS = {
 }
 
 
-@pytest.mark.guards("T-02")
+@pytest.mark.covers("T-02")
 @table(
     Case("SET_PEER before SET_ADDR", REQUESTS[Op.SET_PEER], Violation.NO_ADDRESS, at=At.NEW),
     Case("DROP_PEER before SET_ADDR", REQUESTS[Op.DROP_PEER], Answered(), at=At.NEW),
@@ -152,7 +152,7 @@ def assert_promises_hold(machine: HelperMachine, attack: RandomAttack, *, has_ru
         assert allowed == list_addresses(peer for peer in peers if peer.name.startswith("db"))
 
 
-@pytest.mark.guards("T-02")
+@pytest.mark.covers("T-02")
 @pytest.mark.parametrize(
     ("seed", "options"),
     [

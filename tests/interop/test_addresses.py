@@ -41,7 +41,7 @@ def have_settled(ours: Node, theirs: Node, peer: GoPeer, meta: WesherMeta) -> bo
     )
 
 
-@pytest.mark.guards("C-65")
+@pytest.mark.covers("C-65")
 @pytest.mark.parametrize("go_is_first", [True, False], ids=["go-first", "ours-first"])
 def test_a_go_node_keeps_its_address_and_the_wesher_node_moves_and_stays_there(
     make_lab: Callable[[int], Lab], peers: GoPeers, go_is_first: bool

@@ -22,7 +22,7 @@ from wesher.common.wire.timestamps import MAX_CLOCK_SKEW_S
 pytestmark = pytest.mark.go
 
 
-@pytest.mark.guards("C-03")
+@pytest.mark.covers("C-03")
 def test_a_restarted_go_node_learns_of_its_old_leave_and_refutes_it(cluster: LocalCluster) -> None:
     """The Go node starts with a low incarnation, and its contact does not know the old one. wesher remembers a higher
     one, and sends the old leave to the node."""
@@ -44,7 +44,7 @@ def test_a_restarted_go_node_learns_of_its_old_leave_and_refutes_it(cluster: Loc
     assert cluster.view(ours)["x"].incarnation > 50
 
 
-@pytest.mark.guards("C-04")
+@pytest.mark.covers("C-04")
 def test_an_attacker_cannot_take_a_name_with_a_forged_leave(cluster: LocalCluster) -> None:
     """wesher probes the old address first, and sends the leave with the ping. The Go node lives there, and refutes it
     at once."""
@@ -61,7 +61,7 @@ def test_an_attacker_cannot_take_a_name_with_a_forged_leave(cluster: LocalCluste
     assert at(go) == ours.members()["go"].endpoint
 
 
-@pytest.mark.guards("C-08")
+@pytest.mark.covers("C-08")
 def test_a_dead_message_without_an_accuser_is_a_leave(cluster: LocalCluster) -> None:
     """memberlist before 0.1.6 leaves in this way. For a newer Go node it is a death. Both agree that the member is
     gone."""
@@ -76,7 +76,7 @@ def test_a_dead_message_without_an_accuser_is_a_leave(cluster: LocalCluster) -> 
         until_events(peer, "old", "join", "leave")
 
 
-@pytest.mark.guards("C-13")
+@pytest.mark.covers("C-13")
 @pytest.mark.parametrize("first", [0xFFFF_FFFD, 0x8000_0000])
 def test_ping_numbers_can_begin_anywhere_and_wrap_around(cluster: LocalCluster, first: int) -> None:
     """memberlist counts its own pings from 1. Its acks have the numbers of the pings, also at the end of 32 bits."""
@@ -99,7 +99,7 @@ MESH = replace(SwimConfig.mesh(), probe_interval=0.2, push_pull_interval=1.0, su
 """The profile `mesh` with shorter intervals, but with a suspicion of the same length."""
 
 
-@pytest.mark.guards("C-14", "C-17")
+@pytest.mark.covers("C-14", "C-17")
 def test_the_profile_mesh_works_in_a_cluster_of_go_nodes(cluster: LocalCluster) -> None:
     """Its probes overlap, no interval passes without one, and the first full exchange comes early. Go nodes answer all
     of them."""
@@ -126,7 +126,7 @@ def test_the_profile_mesh_works_in_a_cluster_of_go_nodes(cluster: LocalCluster) 
             assert "leave" not in events_about(peer, go.name)
 
 
-@pytest.mark.guards("C-18")
+@pytest.mark.covers("C-18")
 def test_a_node_can_join_through_many_contacts_at_once(cluster: LocalCluster) -> None:
     """memberlist asks one contact after the other."""
     gos = [cluster.start_go(f"go{number}", push_pull_interval=1.0) for number in range(5)]
@@ -137,7 +137,7 @@ def test_a_node_can_join_through_many_contacts_at_once(cluster: LocalCluster) ->
     cluster.until_all_know(*gos, ours)
 
 
-@pytest.mark.guards("T-37", "C-02")
+@pytest.mark.covers("T-37", "C-02")
 def test_an_incarnation_far_in_the_future_is_ignored(cluster: LocalCluster) -> None:
     """An attacker's false suspicion drives a Go node up to it, and the node cannot go back. wesher keeps the old entry,
     and the node stays a member."""
@@ -156,7 +156,7 @@ def test_an_incarnation_far_in_the_future_is_ignored(cluster: LocalCluster) -> N
     assert {"ours", "go", "driven"} == ours.live() == set(go.members()) == set(driven.members())
 
 
-@pytest.mark.guards("C-10")
+@pytest.mark.covers("C-10")
 def test_messages_about_a_forgotten_member_are_not_sent(cluster: LocalCluster) -> None:
     """wesher removes them from its queue. memberlist would still send them."""
     ours = cluster.start_ours("ours", config=replace(QUICK, gossip_to_the_dead=0.5))

@@ -15,7 +15,7 @@ from wesher.common.wire.messages import NodeState
 pytestmark = pytest.mark.go
 
 
-@pytest.mark.guards("C-27")
+@pytest.mark.covers("C-27")
 def test_go_peers_accept_the_message_of_the_forget_command(cluster: LocalCluster) -> None:
     """For them it is a message or a state of an application, which the Go wesher ignores. All wesher nodes obey it,
     also one that joins later."""
@@ -48,7 +48,7 @@ def test_go_peers_accept_the_message_of_the_forget_command(cluster: LocalCluster
     cluster.until_all_know(one, other, go, late)
 
 
-@pytest.mark.guards("T-40", "C-28")
+@pytest.mark.covers("T-40", "C-28")
 def test_a_live_go_member_that_was_forgotten_returns(cluster: LocalCluster) -> None:
     """It hung for some time, so an operator has removed it. Its next full exchange brings it back."""
     one, other, go = cluster.start_ours("a"), cluster.start_ours("b"), cluster.start_go("go")

@@ -33,7 +33,7 @@ def drop_session(node: Node) -> bool:
     return not has_session(node)
 
 
-@pytest.mark.guards("C-95")
+@pytest.mark.covers("C-95")
 def test_a_member_that_has_lost_its_sessions_begins_new_ones_at_the_next_change(
     make_lab: Callable[[int], Lab], peers: GoPeers
 ) -> None:
@@ -78,7 +78,7 @@ def count_filtered(node: Node) -> int:
     return sum(qdisc["drops"] for qdisc in qdiscs if qdisc["kind"] == "clsact")
 
 
-@pytest.mark.guards("C-95")
+@pytest.mark.covers("C-95")
 def test_a_hidden_node_reopens_its_tunnel_and_never_roams_into_it(
     make_lab: Callable[[int], Lab], peers: GoPeers
 ) -> None:

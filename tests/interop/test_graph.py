@@ -15,7 +15,7 @@ from wesher.common.wire.extensions import HandshakeRequest, encode_extensions
 pytestmark = [pytest.mark.root, pytest.mark.go]
 
 
-@pytest.mark.guards("C-29")
+@pytest.mark.covers("C-29")
 def test_the_graph_shows_the_view_of_a_go_node_without_handshakes(
     make_lab: Callable[[int], Lab], peers: GoPeers
 ) -> None:

@@ -30,7 +30,7 @@ def test_a_go_node_and_a_wesher_node_can_each_join_through_the_other(cluster: Lo
     assert ["join"] == ours.events_about("go")
 
 
-@pytest.mark.guards("C-23")
+@pytest.mark.covers("C-23")
 def test_gossip_of_a_go_node_arrives_in_all_its_layers_without_a_full_exchange(cluster: LocalCluster) -> None:
     """The node that has just joined also receives messages about itself."""
     generous = {"gossip_nodes": 10, "retransmit_mult": 20, **GOSSIP_ONLY}
@@ -83,7 +83,7 @@ def test_nodes_can_join_in_both_directions_over_ipv6_alone(cluster: LocalCluster
     assert 16 == len(ours.members()["go"].addr)
 
 
-@pytest.mark.guards("C-01")
+@pytest.mark.covers("C-01")
 @pytest.mark.parametrize("through", BOTH)
 @pytest.mark.parametrize(("kind", "incarnation"), [("go", None), ("ours", None), ("ours", 1)])
 def test_a_restarted_node_replaces_its_old_key_everywhere(

@@ -36,7 +36,7 @@ def delivered(peer: Peer) -> int:
     return sum(bytes.fromhex(event["message"]).startswith(b"part ") for event in peer.seen("user"))
 
 
-@pytest.mark.guards("C-22")
+@pytest.mark.covers("C-22")
 @pytest.mark.parametrize("parts", [127, 130, 255])
 @pytest.mark.parametrize("asked", BOTH)
 def test_only_wesher_reads_a_packet_with_more_than_127_parts(cluster: LocalCluster, asked: str, parts: int) -> None:
@@ -93,7 +93,7 @@ def test_an_exchange_can_have_more_than_127_members_in_both_forms_of_the_count(
     until(lambda: len(cluster.view(peer)) == size + 1, 10, "all are members")
 
 
-@pytest.mark.guards("C-26")
+@pytest.mark.covers("C-26")
 def test_a_go_node_and_a_wesher_node_can_each_join_a_large_cluster(cluster: LocalCluster) -> None:
     """Each of the two knows 200 members that the other does not. After the join, both know all, and so do two nodes
     that join later."""
@@ -117,7 +117,7 @@ def test_a_go_node_and_a_wesher_node_can_each_join_a_large_cluster(cluster: Loca
         until(lambda: names < set(cluster.view(peer)), 10, f"{peer.name} knows all of them")  # noqa: B023
 
 
-@pytest.mark.guards("C-21")
+@pytest.mark.covers("C-21")
 def test_no_packet_of_wesher_is_longer_than_memberlists_limit(cluster: LocalCluster) -> None:
     """The node has much to send: messages about 60 members, and its own pings and acks."""
     gos = [cluster.start_go(f"go{number}") for number in range(5)]
@@ -143,7 +143,7 @@ def test_no_packet_of_wesher_is_longer_than_memberlists_limit(cluster: LocalClus
     assert max(size for size, _ in sent()) <= UDP_BUFFER_SIZE
 
 
-@pytest.mark.guards("C-17", "C-25")
+@pytest.mark.covers("C-17", "C-25")
 def test_a_mixed_cluster_can_have_more_than_32_nodes(cluster: LocalCluster) -> None:
     """A change and a leave reach all nodes. As in Go, the time between two full exchanges doubles."""
     # One Python process answers for twenty members, so it may be late on a busy machine.

@@ -36,7 +36,7 @@ def test_all_members_learn_new_metadata_of_go_nodes_and_wesher_nodes(cluster: Lo
     until_events(gos[0], "ours1", "join", "update", "update", "update")
 
 
-@pytest.mark.guards("C-11")
+@pytest.mark.covers("C-11")
 def test_all_members_learn_of_a_leave_within_two_seconds(cluster: LocalCluster) -> None:
     """They see a leave, not a death, so the name is free at once. By memberlist's design, gossip sometimes misses a
     member, which then learns it in a full exchange."""
@@ -105,7 +105,7 @@ FALSE_MESSAGES = {
 announcement."""
 
 
-@pytest.mark.guards("C-09")
+@pytest.mark.covers("C-09")
 @pytest.mark.parametrize("asked", BOTH)
 def test_a_member_refutes_false_messages_with_the_next_incarnation(cluster: LocalCluster, asked: str) -> None:
     """Each time, a witness of the other kind accepts the refutation. It receives it by gossip alone."""
@@ -139,7 +139,7 @@ def test_a_member_refutes_false_entries_of_a_full_exchange(cluster: LocalCluster
 # --- messages about a third member
 
 
-@pytest.mark.guards("C-06")
+@pytest.mark.covers("C-06")
 @pytest.mark.parametrize("asked", BOTH)
 def test_only_newer_messages_about_a_third_member_count(cluster: LocalCluster, asked: str) -> None:
     """See docs/internals/memberlist-protocol.md. A conflict means one name at two addresses. The first address keeps

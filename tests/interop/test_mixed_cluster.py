@@ -204,7 +204,7 @@ def test_the_tunnels_survive_a_restart_of_the_agent_in_the_split_layout(cluster:
 # --- another address
 
 
-@pytest.mark.guards("C-07")
+@pytest.mark.covers("C-07")
 def test_go_nodes_also_find_a_running_node_whose_address_changes(cluster: MixedCluster) -> None:
     """The node changes its address and later returns to the old one. Go nodes get a leave and a new announcement each
     time, and no conflict."""

@@ -88,7 +88,7 @@ def test_a_new_owner_at_the_same_address_can_take_the_name_of_a_failed_member(cl
     reused_name.until_known(owner)
 
 
-@pytest.mark.guards("C-04", "C-12")
+@pytest.mark.covers("C-04", "C-12")
 def test_a_name_can_move_to_another_address_at_once_after_a_leave(cluster: LocalCluster) -> None:
     """The new owner can begin with any incarnation. wesher first checks that the old address does not answer."""
     reused_name = ReusedName(cluster)
@@ -100,7 +100,7 @@ def test_a_name_can_move_to_another_address_at_once_after_a_leave(cluster: Local
         cluster.until_state(reused_name.witnesses, "x", NodeState.LEFT)
 
 
-@pytest.mark.guards("C-06")
+@pytest.mark.covers("C-06")
 @pytest.mark.parametrize("kinds", [("go", "ours"), ("ours", "go")])
 def test_a_name_can_move_to_another_address_when_its_failed_owner_is_forgotten(
     cluster: LocalCluster, kinds: tuple[str, str]
@@ -125,7 +125,7 @@ FORMS = [
 owner."""
 
 
-@pytest.mark.guards("C-05")
+@pytest.mark.covers("C-05")
 @pytest.mark.parametrize(("former", "wide", "new", "new_wide"), FORMS)
 def test_a_new_owner_can_use_either_form_of_the_address_after_a_leave(
     cluster: LocalCluster, former: str, wide: bool, new: str, new_wide: bool

@@ -49,7 +49,7 @@ def list_acked_numbers(peer: RawPeer) -> set[int]:
     return {ack.seq_no for ack in peer.received_messages(Ack)}
 
 
-@pytest.mark.guards("C-15")
+@pytest.mark.covers("C-15")
 @pytest.mark.parametrize("asked", BOTH)
 def test_the_ack_of_a_ping_goes_to_the_right_peer(cluster: LocalCluster, asked: str) -> None:
     peer = cluster.start_peer(asked, "peer")
@@ -101,7 +101,7 @@ def test_a_relay_forwards_an_ack_or_reports_that_there_was_none(cluster: LocalCl
     assert not {1, 3} & {nack.seq_no for nack in sender.received_messages(Nack)}
 
 
-@pytest.mark.guards("C-15")
+@pytest.mark.covers("C-15")
 @pytest.mark.parametrize("asked", BOTH)
 def test_wesher_relays_pings_only_to_members(cluster: LocalCluster, asked: str) -> None:
     """Go sends a ping with any name to any address. wesher sends it only to the address that the member announces."""
@@ -207,7 +207,7 @@ def test_late_nacks_make_the_health_score_worse(cluster: LocalCluster, asked: st
     until(lambda: (peer.node.health_score if isinstance(peer, OurNode) else peer.health()) > 0, 10, "it costs health")
 
 
-@pytest.mark.guards("C-16")
+@pytest.mark.covers("C-16")
 @pytest.mark.parametrize("asked", BOTH)
 def test_wesher_answers_only_four_pings_of_one_packet(cluster: LocalCluster, asked: str) -> None:
     """Go answers all of them, with a packet for each. No implementation sends more than one."""

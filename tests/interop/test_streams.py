@@ -62,7 +62,7 @@ def make_stream(raw: RawPeer, plain: bytes) -> bytes:
     return encrypt_stream(plain, raw.ring, b"\x05" * 12)
 
 
-@pytest.mark.guards("C-23")
+@pytest.mark.covers("C-23")
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("asked", BOTH)
 def test_a_join_in_every_form_is_answered(cluster: LocalCluster, asked: str, form: str) -> None:
@@ -128,7 +128,7 @@ VSNS = {  # the Vsn; whether Go merges an exchange with such an entry; whether w
 }
 
 
-@pytest.mark.guards("C-19")
+@pytest.mark.covers("C-19")
 @pytest.mark.parametrize("vsn", VSNS)
 @pytest.mark.parametrize("asked", BOTH)
 def test_wesher_drops_only_the_entry_with_an_incompatible_version(cluster: LocalCluster, asked: str, vsn: str) -> None:
@@ -163,7 +163,7 @@ def without_vsn(raw: RawPeer) -> bytes:
     return bad.replace(b"\xa3Vsn\xa6\x01\x05\x02\x00\x00\x00", b"\xa3Vsn\xa0")
 
 
-@pytest.mark.guards("C-19")
+@pytest.mark.covers("C-19")
 @pytest.mark.parametrize("asked", BOTH)
 def test_an_entry_without_a_version_does_not_prevent_later_exchanges(cluster: LocalCluster, asked: str) -> None:
     peer, raw, good = cluster.start_peer(asked, "peer"), cluster.start_raw("raw"), cluster.start_raw("good")
@@ -175,7 +175,7 @@ def test_an_entry_without_a_version_does_not_prevent_later_exchanges(cluster: Lo
     assert {"peer", "good"} == cluster.view(peer).keys()
 
 
-@pytest.mark.guards("C-20")
+@pytest.mark.covers("C-20")
 def test_wesher_drops_an_announcement_without_a_version(cluster: LocalCluster) -> None:
     """A Go node would store it, and then refuse every full exchange."""
     ours, go, raw = cluster.start_ours("ours"), cluster.start_go("go"), cluster.start_raw("raw")
@@ -192,7 +192,7 @@ def test_wesher_drops_an_announcement_without_a_version(cluster: LocalCluster) -
 # --- applications
 
 
-@pytest.mark.guards("C-30")
+@pytest.mark.covers("C-30")
 @pytest.mark.parametrize("asked", BOTH)
 def test_messages_and_state_of_an_application_do_not_disturb_a_peer(cluster: LocalCluster, asked: str) -> None:
     """Go delivers them to its application. wesher has none, so it reads and drops them."""
@@ -211,7 +211,7 @@ def test_messages_and_state_of_an_application_do_not_disturb_a_peer(cluster: Loc
         peer.await_event("user", message=message.hex())
 
 
-@pytest.mark.guards("C-30")
+@pytest.mark.covers("C-30")
 def test_a_go_application_with_state_and_messages_can_join_a_wesher_node(cluster: LocalCluster) -> None:
     go, ours = cluster.start_go("go", user_state=b"state".hex() * 100), cluster.start_ours("ours")
     join(go, ours)

@@ -52,7 +52,7 @@ def flip_bit(packet: bytes) -> bytes:
     return packet[:-20] + bytes([packet[-20] ^ 1]) + packet[-19:]
 
 
-@pytest.mark.guards("T-55", "C-24")
+@pytest.mark.covers("T-55", "C-24")
 @pytest.mark.parametrize("asked", BOTH)
 def test_a_packet_without_the_right_encryption_gets_no_answer(cluster: LocalCluster, asked: str) -> None:
     """The only exception is the old encryption, which a Go peer still accepts."""
@@ -81,7 +81,7 @@ def make_join_stream(raw: RawPeer, ring: Keyring) -> bytes:
     return encrypt_stream(encode(PushPull(True, (raw.entry(),))), ring, os.urandom(12))
 
 
-@pytest.mark.guards("T-55", "C-24")
+@pytest.mark.covers("T-55", "C-24")
 @pytest.mark.parametrize("asked", BOTH)
 def test_a_stream_without_the_right_encryption_is_refused_with_a_message(cluster: LocalCluster, asked: str) -> None:
     """The message is encrypted, so an outsider cannot read it. wesher gives the same reason to all."""

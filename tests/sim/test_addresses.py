@@ -55,7 +55,7 @@ def find_lost_tunnel(machine: SimulatedMachine, victim: SimulatedMachine) -> lis
     return [] if keys.get(victim.name) == victim.helper.public_key else [f"{machine.name} has lost the victim"]
 
 
-@pytest.mark.guards("T-51")
+@pytest.mark.covers("T-51")
 @pytest.mark.parametrize(
     "claim", [AddressClaim(0, MIN_VALID_TIME_S), AddressClaim(255, 0), None], ids=["older", "pinned", "go"]
 )
@@ -84,7 +84,7 @@ def test_a_false_address_claim_breaks_no_working_tunnel(monkeypatch, claim, prov
             assert (owners[get_overlay_addr(victim)], owners[before]) == (victim.name, colliding_name(before))
 
 
-@pytest.mark.guards("T-51")
+@pytest.mark.covers("T-51")
 def test_repeated_false_claims_move_a_node_less_and_less_often():
     """After each move, the attacker claims the new address too. The victim moves about a dozen times in half an hour,
     not thousands of times. Its waits before a move are at least 0.2, 0.4 … 205 s long."""

@@ -198,7 +198,7 @@ PACKETS: dict[str, Callable[[Computer, Computer], object]] = {
 }
 
 
-@pytest.mark.guards("T-69")
+@pytest.mark.covers("T-69")
 @pytest.mark.parametrize("packet", PACKETS)
 def test_a_single_packet_makes_a_dozing_laptop_ask_all_its_sources(stolen_watcher, packet: str) -> None:
     world, stolen, laptop = stolen_watcher
@@ -212,7 +212,7 @@ def test_a_single_packet_makes_a_dozing_laptop_ask_all_its_sources(stolen_watche
 
 
 @pytest.mark.nightly
-@pytest.mark.guards("T-69")
+@pytest.mark.covers("T-69")
 def test_without_any_packet_the_revocation_arrives_with_the_next_check(stolen_watcher) -> None:
     world, stolen, laptop = stolen_watcher
     has_arrived = lambda: stolen.node_key in laptop.revoked_in_helper  # noqa: E731

@@ -59,7 +59,7 @@ def mesh(monkeypatch: pytest.MonkeyPatch) -> Iterator[MixedMesh]:
         made.cluster.end()
 
 
-@pytest.mark.guards("C-95")
+@pytest.mark.covers("C-95")
 def test_sessions_are_renewed_when_this_gateways_health_changes(mesh: MixedMesh) -> None:
     office = AdvertisedSubnet(ip_network("192.168.7.0/24"))
     for health in (office, office._replace(is_silent=True)):
@@ -67,7 +67,7 @@ def test_sessions_are_renewed_when_this_gateways_health_changes(mesh: MixedMesh)
         mesh.assert_renewed_after(partial(mesh.ours.life.loop.call_later, 0.1, set_health))
 
 
-@pytest.mark.guards("C-95")
+@pytest.mark.covers("C-95")
 def test_sessions_are_renewed_when_an_unapproved_node_joins_or_leaves(mesh: MixedMesh) -> None:
     mesh.assert_renewed_after(partial(mesh.unapproved.start, mesh.go))
     mesh.assert_renewed_after(mesh.unapproved.stop)

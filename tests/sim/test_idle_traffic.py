@@ -155,7 +155,7 @@ def test_an_idle_laptop_fetches_news_on_time_even_if_all_gossip_is_lost(
         assert hub.me.as_alive() in [member.as_alive() for member in laptop.node.members()]
 
 
-@pytest.mark.guards("C-99")
+@pytest.mark.covers("C-99")
 @pytest.mark.parametrize("is_laptop_behind", [False, True])
 def test_a_brief_push_pull_brings_news_that_gossip_has_missed(cluster: Cluster, is_laptop_behind: bool) -> None:
     world = start_idle_mesh(cluster, 1, 1, has_owner=False)

@@ -101,7 +101,7 @@ def add_small_machine(cluster: Cluster, name: str) -> SimulatedMachine:
     return machine
 
 
-@pytest.mark.guards("T-47")
+@pytest.mark.covers("T-47")
 @pytest.mark.parametrize("kind", ["one address", "nowhere", "many addresses"])
 def test_invented_members_keep_no_honest_member_out(kind: str) -> None:
     """The invented members live at the attacker's address, at addresses without a machine, or each at its own address.

@@ -93,7 +93,7 @@ def test_a_node_cut_off_during_a_key_rotation_keeps_the_old_key_for_its_grace_pe
         cluster.end()
 
 
-@pytest.mark.guards("T-43", "T-44")
+@pytest.mark.covers("T-43", "T-44")
 @pytest.mark.parametrize("phase", [KeyPhase.INSTALLED, KeyPhase.USED])
 @pytest.mark.parametrize("seconds", [0, 2, 2 * MIN_GRACE_S])
 def test_members_have_a_common_key_after_a_member_has_sent_other_keys_to_each(seconds: int, phase: KeyPhase) -> None:

@@ -24,7 +24,7 @@ def record_announcement(machine: SimulatedMachine) -> bytes:
     return encrypt_packet([encode(machine.node.me.as_alive())], Keyring([KEY]), bytes(12))
 
 
-@pytest.mark.guards("T-54")
+@pytest.mark.covers("T-54")
 @pytest.mark.parametrize("fate", ["leaves", "is forgotten"])
 @pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])
 def test_a_replayed_announcement_brings_no_member_back(fate: str, restarted: bool) -> None:

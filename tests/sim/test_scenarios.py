@@ -29,7 +29,7 @@ RUNS = [
 ]
 
 
-@pytest.mark.guards("T-39")
+@pytest.mark.covers("T-39")
 @pytest.mark.parametrize(("scenario", "seed"), RUNS)
 def test_the_mesh_keeps_all_rules_and_is_complete_in_time(scenario, seed):
     """The output of a failed run names the command that repeats it."""

@@ -31,7 +31,7 @@ def test_every_node_learns_how_it_is_reached_and_gets_direct_paths(cluster: Clus
     assert not world.computers[1].node.me.endpoint.ip.is_private
 
 
-@pytest.mark.guards("C-111")
+@pytest.mark.covers("C-111")
 def test_laptops_that_are_two_seconds_apart_suspect_nobody_and_become_idle(cluster: Cluster) -> None:
     world = start(cluster, Kind.HOME, Kind.HOME, is_symmetric=True)
     cluster.run(UNTIL_IDLE_S)

@@ -22,7 +22,7 @@ from wesher.agent.mesh.keys.revocation_sources import RevocationSources
 from wesher.common.wire.extensions import AddressReport
 from wesher.warden.addressing import derive
 
-pytestmark = pytest.mark.guards("T-69")
+pytestmark = pytest.mark.covers("T-69")
 
 
 @pytest.fixture

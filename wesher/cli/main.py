@@ -43,7 +43,7 @@ _LATE_IMPORTS: Final = (
     "wesher.common.dns.contacts",
     "wesher.common.policy.policy",
     "wesher.common.service.running_helper",
-    "wesher.gateway.exits",
+    "wesher.gateway.kernel_routes",
     "wesher.launcher.identity.keys",
     "wesher.launcher.routing.overlaps",
 )

@@ -99,14 +99,14 @@ _NAMES: Final = {Manager.DOCKER: "Docker", Manager.UFW: "ufw"}
 
 
 class Flow(NamedTuple):
-    """Connections from a mesh or a guest, which arrive at `interface`, to a `destination` behind `exits`. With the
-    `hook` "input", they are queries for the guests' name server. One that `is_entering` goes the other way: it
-    comes from a network behind `exits`, and leaves through the mesh's `interface`."""
+    """Connections from a mesh or a guest, which arrive at `interface`, to a `destination` behind `out_interfaces`.
+    With the `hook` "input", they are queries for the guests' name server. One that `is_entering` goes the other way:
+    it comes from a network behind `out_interfaces`, and leaves through the mesh's `interface`."""
 
     interface: str
     source: Network
     destination: Network
-    exits: frozenset[str]
+    out_interfaces: frozenset[str]
     hook: str = "forward"
     is_entering: bool = False
 
@@ -115,10 +115,12 @@ class Flow(NamedTuple):
         tunnel = frozenset([self.interface])
         if self.hook == "input":
             ports = ((NAMES_PORT, NAMES_PORT),)
-            query = Packet(tunnel, self.exits, self.source, self.destination, "new", "udp", ports, is_redirected=True)
+            query = Packet(
+                tunnel, self.out_interfaces, self.source, self.destination, "new", "udp", ports, is_redirected=True
+            )
             return (query,)
 
-        near, far = (self.exits, tunnel) if self.is_entering else (tunnel, self.exits)
+        near, far = (self.out_interfaces, tunnel) if self.is_entering else (tunnel, self.out_interfaces)
         first = Packet(near, far, self.source, self.destination, "new")
         reply = Packet(far, near, self.destination, self.source, "established")
         return (first, reply)

@@ -14,8 +14,8 @@ from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S, VERDICTS_FILE, format
 from wesher.common.wording.faults import Fault
 from wesher.gateway import state
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
-from wesher.gateway.exits import Exit, Exits, read_exits, read_uplinks
 from wesher.gateway.foreign_tables import ListingError
+from wesher.gateway.kernel_routes import OutInterface, OutInterfaces, read_out_interfaces, read_uplinks
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import has_tables, is_forwarding, is_kubernetes_node
 
@@ -27,16 +27,16 @@ def list_subnets(plan: Forwarding) -> list[tuple[str, Network]]:
     return [(overlay.interface, subnet) for overlay in plan.overlays for subnet in overlay.subnets]
 
 
-def read_plan_exits(plan: Forwarding) -> Exits:
-    """Return the exits of all subnets. A gateway may accept its own subnet too, so its tunnel doesn't count."""
-    exits: dict[Network, Collection[Exit]] = {}
+def read_plan_out_interfaces(plan: Forwarding) -> OutInterfaces:
+    """Return each subnet's outgoing interfaces. A gateway may accept its own subnet, so its tunnel doesn't count."""
+    out_interfaces: dict[Network, Collection[OutInterface]] = {}
     for overlay in plan.overlays:
-        exits |= read_exits(overlay.subnets, {overlay.interface})
-    return exits
+        out_interfaces |= read_out_interfaces(overlay.subnets, {overlay.interface})
+    return out_interfaces
 
 
 def judge(
-    plan: Forwarding, exits: Exits, blockers: Iterable[Blocker] | None = None
+    plan: Forwarding, out_interfaces: OutInterfaces, blockers: Iterable[Blocker] | None = None
 ) -> tuple[dict[tuple[str, Network], Fault], list[str]]:
     """Check links, sysctls and other programs' firewalls. Return a verdict per subnet, and warnings with fixes.
 
@@ -47,7 +47,7 @@ def judge(
     warnings = []
     if blockers is None:
         try:
-            flows = list(list_flows(plan, exits))
+            flows = list(list_flows(plan, out_interfaces))
             blockers = list(find_blockers(flows))
         except ListingError as error:
             blockers = []
@@ -60,7 +60,7 @@ def judge(
                 verdicts[flow.interface, flow.destination] = Fault.GATEWAY_BLOCKED
 
     for interface, subnet in verdicts:
-        fault = _find_link_fault(interface, subnet, exits[subnet])
+        fault = _find_link_fault(interface, subnet, out_interfaces[subnet])
         if fault is not None:
             verdicts[interface, subnet] = fault  # even if a firewall blocks the subnet too
             diagnosis = fault(address=subnet)  # fills in the fault's text
@@ -68,12 +68,14 @@ def judge(
     return verdicts, warnings
 
 
-def _find_link_fault(interface: str, subnet: Network, exits: Collection[Exit]) -> Fault | None:
-    """Return what keeps the kernel from forwarding between the mesh's `interface` and the subnet's `exits`, if any."""
-    if not exits:  # the addresses of Kubernetes services have no route, because they are translated before routing
+def _find_link_fault(interface: str, subnet: Network, out_interfaces: Collection[OutInterface]) -> Fault | None:
+    """Return what keeps the kernel from forwarding between the mesh's `interface` and the subnet's, if anything."""
+    if (
+        not out_interfaces
+    ):  # the addresses of Kubernetes services have no route, because they are translated before routing
         return None if is_kubernetes_node() else Fault.GATEWAY_NO_ROUTE
 
-    usable_links = [link.interface for link in exits if link.has_carrier]
+    usable_links = [link.name for link in out_interfaces if link.has_carrier]
     if not usable_links:
         return Fault.GATEWAY_NO_CARRIER
 
@@ -85,11 +87,11 @@ def _find_link_fault(interface: str, subnet: Network, exits: Collection[Exit]) -
     return None
 
 
-def list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
+def list_flows(plan: Forwarding, out_interfaces: OutInterfaces) -> Iterator[Flow]:
     """Yield the connections that other firewalls have to let through."""
     interfaces_by_subnet = {}
-    for subnet, links in exits.items():
-        interfaces = frozenset(link.interface for link in links)
+    for subnet, links in out_interfaces.items():
+        interfaces = frozenset(link.name for link in links)
         if interfaces and interfaces != {GUESTS_INTERFACE}:  # the guests' network only gets replies
             interfaces_by_subnet[subnet] = interfaces
 
@@ -97,9 +99,9 @@ def list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
         for subnet in overlay.subnets:
             if subnet in interfaces_by_subnet:
                 yield Flow(overlay.interface, overlay.net, subnet, interfaces_by_subnet[subnet])
-        for net, links in read_exits(overlay.forward_from, {overlay.interface}).items():
+        for net, links in read_out_interfaces(overlay.forward_from, {overlay.interface}).items():
             if links:
-                interfaces = frozenset(link.interface for link in links)
+                interfaces = frozenset(link.name for link in links)
                 yield Flow(overlay.interface, net, overlay.net, interfaces, is_entering=True)
     yield from dict.fromkeys(_list_guest_flows(plan, interfaces_by_subnet))
 
@@ -124,7 +126,9 @@ def _list_guest_flows(plan: Forwarding, interfaces_by_subnet: Mapping[Network, f
         if guest.has_exit and uplinks:
             yield Flow(GUESTS_INTERFACE, source, _INTERNET, frozenset(uplinks))
         if guest.names and plan.guests_address:
-            yield Flow(GUESTS_INTERFACE, source, ip_network(plan.guests_address), exits=frozenset(), hook="input")
+            yield Flow(
+                GUESTS_INTERFACE, source, ip_network(plan.guests_address), out_interfaces=frozenset(), hook="input"
+            )
 
 
 def _find_outgoing_interfaces(

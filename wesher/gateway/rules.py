@@ -203,7 +203,7 @@ def build_table(
     version: int,
     forwarding: Forwarding,
     closed_interfaces: Collection[str],
-    exits: Mapping[Network, Collection[str]],
+    out_interfaces: Mapping[Network, Collection[str]],
     own_addresses: Collection[Address] = (),
     translated: Mapping[Address, Address] | None = None,
     bridges: Collection[str] = (),
@@ -211,7 +211,7 @@ def build_table(
     """Return the table for this IP version.
 
     closed_interfaces   packets that arrive on these are only forwarded if they are replies, or for a published port
-    exits               the interfaces through which this host reaches each subnet
+    out_interfaces      the interfaces through which this host reaches each subnet
     own_addresses       this host's addresses, other than its address in a mesh
     translated          if this host is behind NAT, maps each of its public addresses to its own address behind it
     bridges             those of the closed interfaces that may be bridges, which go on switching between their ports
@@ -226,7 +226,7 @@ def build_table(
     translated = translated or {}
 
     arriving = _list_arriving_rules(family, forwarding, own_addresses, translated)
-    crossing = _list_crossing_rules(family, forwarding, closed_other_than_tunnels, closed_bridges, exits)
+    crossing = _list_crossing_rules(family, forwarding, closed_other_than_tunnels, closed_bridges, out_interfaces)
     leaving = _list_leaving_rules(family, forwarding)
     chains = [
         *_list_jump_targets(family, forwarding, translated),
@@ -765,7 +765,7 @@ def _list_crossing_rules(
     forwarding: Forwarding,
     closed_interfaces: Sequence[str],
     closed_bridges: Sequence[str],
-    exits: Mapping[Network, Collection[str]],
+    out_interfaces: Mapping[Network, Collection[str]],
 ) -> Iterator[str]:
     """Yield the chain `crossing`, which clamps the MSS, and drops packets that leave or arrive by a wrong interface."""
     tunnels = _format_interfaces(sorted(forwarding.list_interfaces()))
@@ -778,7 +778,9 @@ def _list_crossing_rules(
             yield f"{_match_entering(family, overlay)} accept"
 
     for subnet in dict.fromkeys(_list_subnets(forwarding.overlays)):
-        allowed = sorted({*exits[subnet], *forwarding.list_interfaces()})  # a node can have an address in the subnet
+        allowed = sorted(
+            {*out_interfaces[subnet], *forwarding.list_interfaces()}
+        )  # a node can have an address in the subnet
         yield f"iifname {tunnels} {family} daddr {subnet} oifname != {_format_interfaces(allowed)} drop"
     if closed_bridges:
         yield f"{_match_same_interface(closed_bridges)} accept"

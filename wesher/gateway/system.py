@@ -26,7 +26,7 @@ from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
 from wesher.gateway import interlock, state
-from wesher.gateway.exits import Exits, find_translated, read_other_addresses, read_uplinks
+from wesher.gateway.kernel_routes import OutInterfaces, find_translated, read_other_addresses, read_uplinks
 from wesher.gateway.rules import Forwarding, Table, build_table, get_family
 from wesher.gateway.tables import Tables, list_active_chains
 from wesher.warden.dumps import read_links
@@ -53,7 +53,7 @@ class _Record(NamedTuple):
 _NOTHING_CLOSED: Final = _Record(has_table=True, closed_interfaces=set(), open_interfaces=set())
 
 
-def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bool:
+def apply_forwarding(forwarding: Forwarding, out_interfaces: OutInterfaces, tables: Tables) -> bool:
     """Bring the sysctls and the rules in line with `forwarding`. Raises UserError if they can't be changed.
 
     Return True if forwarding was left on for other programs, although wesher no longer needs it for that IP version.
@@ -63,7 +63,7 @@ def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bo
         try:
             last_run = _read_record(version)
             if not forwarding.select(version).is_empty():
-                _enable(version, forwarding, exits, tables, last_run)
+                _enable(version, forwarding, out_interfaces, tables, last_run)
             elif last_run.has_table:
                 is_left_on_for_others |= _disable_or_leave_on(version, forwarding, tables, last_run.closed_interfaces)
         except ValueError as error:
@@ -98,7 +98,9 @@ def _update_interlock(guests: Collection[Address]) -> None:
             raise UserError(f"the guests' routing rule cannot be added: {error.strerror}") from None
 
 
-def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, last_run: _Record) -> None:
+def _enable(
+    version: int, forwarding: Forwarding, out_interfaces: OutInterfaces, tables: Tables, last_run: _Record
+) -> None:
     """Load the rules, record the closed interfaces, and only then turn forwarding on, so nothing passes unfiltered.
 
     The rules keep other hosts from using this one as a router through a *closed* interface (see the module's
@@ -107,7 +109,7 @@ def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, 
     is_off = not is_forwarding(version)
     record = _sort_interfaces(version, last_run, is_forwarding_off=is_off)
 
-    tables.load(version, _build_table_for_host(version, forwarding, exits, record.closed_interfaces))
+    tables.load(version, _build_table_for_host(version, forwarding, out_interfaces, record.closed_interfaces))
     _write_record(version, record)
     if is_off:
         _set_forwarding(version, 1)
@@ -139,11 +141,13 @@ def select_bridges(interfaces: Collection[str]) -> set[str]:
         return set(interfaces) - {link.name for link in read_links(routing) if link.kind != "bridge"}
 
 
-def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, closed_interfaces: set[str]) -> Table:
+def _build_table_for_host(
+    version: int, forwarding: Forwarding, out_interfaces: OutInterfaces, closed_interfaces: set[str]
+) -> Table:
     """Return the table, with the addresses that this host has now."""
-    exit_interfaces = {}
-    for subnet, links in exits.items():
-        exit_interfaces[subnet] = {link.interface for link in links}
+    out_interface_names = {}
+    for subnet, links in out_interfaces.items():
+        out_interface_names[subnet] = {link.name for link in links}
 
     own_addresses: set[Address] = set()
     if forwarding.guests:
@@ -152,7 +156,7 @@ def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, cl
 
     translated = find_translated(forwarding.select(version).guests)
     bridges = select_bridges(closed_interfaces)
-    return build_table(version, forwarding, closed_interfaces, exit_interfaces, own_addresses, translated, bridges)
+    return build_table(version, forwarding, closed_interfaces, out_interface_names, own_addresses, translated, bridges)
 
 
 def _disable_or_leave_on(version: int, forwarding: Forwarding, tables: Tables, closed_interfaces: set[str]) -> bool:
@@ -169,12 +173,14 @@ def _disable_or_leave_on(version: int, forwarding: Forwarding, tables: Tables, c
         if new_interfaces:
             # A container engine may have created them, and rely on forwarding. Keep the old interfaces closed.
             bridges = select_bridges(closed_interfaces)
-            tables.load(version, build_table(version, forwarding, closed_interfaces, exits={}, bridges=bridges))
+            tables.load(
+                version, build_table(version, forwarding, closed_interfaces, out_interfaces={}, bridges=bridges)
+            )
             return True
         _set_forwarding(version, 0)
 
     if GUESTS_INTERFACE in interfaces:  # keep a table, because without one, guests would reach all of this host
-        tables.load(version, build_table(version, forwarding, closed_interfaces=(), exits={}))
+        tables.load(version, build_table(version, forwarding, closed_interfaces=(), out_interfaces={}))
         _write_record(version, _NOTHING_CLOSED)
     else:
         tables.remove(version)

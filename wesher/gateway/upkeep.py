@@ -19,7 +19,7 @@ from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name
 from wesher.gateway import state
 from wesher.gateway.guests import Guest, read_claim
-from wesher.gateway.health import judge, read_plan_exits, recording_verdicts
+from wesher.gateway.health import judge, read_plan_out_interfaces, recording_verdicts
 from wesher.gateway.names import service as names
 from wesher.gateway.roster import ROSTER_FILE, Roster
 from wesher.gateway.rules import Forwarding
@@ -46,9 +46,9 @@ def apply(plan: Forwarding) -> Outcome:
         names.write_clients(plan)
         write_roster(plan)
         with recording_verdicts(plan) as verdicts:
-            exits = read_plan_exits(plan)
-            is_left_on_for_others = apply_forwarding(plan, exits, Tables())
-            new_verdicts, warnings = judge(plan, exits)
+            out_interfaces = read_plan_out_interfaces(plan)
+            is_left_on_for_others = apply_forwarding(plan, out_interfaces, Tables())
+            new_verdicts, warnings = judge(plan, out_interfaces)
             verdicts.update(new_verdicts)
     return Outcome(warnings, is_left_on_for_others=is_left_on_for_others)
 

@@ -7,7 +7,7 @@ second. So the watcher only reads what the kernel has reported a change to, and 
     the plan                            all of the below                                at once
     a helper's access rules             put them into the plan, for the guests          within 5 s
     wesher's table, or the sysctl       restore it; backstop.py covers the gap          at once
-    links, addresses or routes          bring the rules up to date, check the exits     within a budget (budget.py)
+    links, addresses or routes          update the rules, check the subnets' links      within a budget (budget.py)
     other programs' rules               look for one that drops the packets             within a budget of its own
 
 The command execs this module, which enters the sandbox that launcher/watcher_process.py has prepared.
@@ -37,9 +37,9 @@ from wesher.gateway import state
 from wesher.gateway.backstop import Backstop
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.budget import Budget
-from wesher.gateway.exits import Exits
 from wesher.gateway.foreign_tables import NFTABLES, ListingError, read_legacy_tables
-from wesher.gateway.health import judge, list_flows, read_plan_exits, recording_verdicts
+from wesher.gateway.health import judge, list_flows, read_plan_out_interfaces, recording_verdicts
+from wesher.gateway.kernel_routes import OutInterfaces
 from wesher.gateway.rules import TABLE, Forwarding
 from wesher.gateway.running_rules import adopt_running_rules
 from wesher.gateway.system import VERSIONS, apply_forwarding, is_forwarding, read_closed_interfaces
@@ -123,7 +123,7 @@ class _Keeper:
         self._network_budget = Budget()
         self._firewall_budget = Budget()
 
-        self._exits: Exits = {}
+        self._out_interfaces: OutInterfaces = {}
         self._flows: Sequence[Flow] = ()
         self._blockers: Sequence[Blocker] = ()
         self._listing_errors: Sequence[str] = ()  # why other programs' rules couldn't be read
@@ -151,7 +151,7 @@ class _Keeper:
             if self._is_due(_Changed.FIREWALL, self._firewall_budget):
                 self._follow_firewall()
 
-            new_verdicts, warnings = judge(self.plan, self._exits, self._blockers)
+            new_verdicts, warnings = judge(self.plan, self._out_interfaces, self._blockers)
             verdicts.update(new_verdicts)
         return [*warnings, *self._listing_errors]
 
@@ -194,9 +194,9 @@ class _Keeper:
     def _follow_network(self) -> None:
         """Bring our rules in line with the routes, and have the firewall checked again if the flows have changed."""
         with self._handle(_Changed.NETWORK, self._network_budget):
-            self._exits = read_plan_exits(self.plan)
-            apply_forwarding(self.plan, self._exits, self._tables)
-            flows = list(list_flows(self.plan, self._exits))
+            self._out_interfaces = read_plan_out_interfaces(self.plan)
+            apply_forwarding(self.plan, self._out_interfaces, self._tables)
+            flows = list(list_flows(self.plan, self._out_interfaces))
             if flows != self._flows:
                 self._flows = flows
                 self._pending |= _Changed.FIREWALL

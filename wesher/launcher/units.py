@@ -137,7 +137,7 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
         _apply_new_settings(helper_unit, running.settings["interface"], wanted, service, report)
 
     _remove_abandoned_names(wanted.pinned)  # from hosts files that the helper no longer manages
-    _guard_at_boot(helper_unit)  # have every boot block the mesh's addresses, and restore their names
+    _block_at_every_boot(helper_unit)  # have every boot block the mesh's addresses, and restore their names
 
 
 def _has_agent_crashed(agent: Service) -> bool:
@@ -223,8 +223,8 @@ def _is_watching_hosts_file(helper_unit: str) -> bool:
     return any(identify_file(path) == watched_id for path in paths)
 
 
-def stop_guarding_at_boot(helper_unit: str) -> None:
-    """Undo `_guard_at_boot`, and make sure that no names are being restored any more. Raises UserError."""
+def stop_blocking_at_boot(helper_unit: str) -> None:
+    """Undo `_block_at_every_boot`, and make sure that no names are being restored any more. Raises UserError."""
     with suppress(FileNotFoundError):
         os.unlink(_locate_blocking_link(helper_unit))
 
@@ -241,7 +241,7 @@ def stop_guarding_at_boot(helper_unit: str) -> None:
     run_program("systemctl", "reset-failed", *units)
 
 
-def _guard_at_boot(helper_unit: str) -> None:
+def _block_at_every_boot(helper_unit: str) -> None:
     """Have the addresses blocked and the names restored at boot until `wesher leave`, even if the service is disabled,
     because the names stay in the hosts file. A read-only /etc is no reason not to start."""
     if "-privhelper" not in helper_unit:

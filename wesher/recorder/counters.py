@@ -137,7 +137,7 @@ class Counters:
 
     def _switch(self, scope: Scope) -> None:
         if self._scope is None:
-            nft.delete_if_present(self._table.rstrip())  # a copy from a saved ruleset
+            nft.delete_if_present(nft.name_saved_copy(self._table))
         suffix = os.urandom(4).hex()
         commit(self._netfilter, _list_changes(self._table, scope, suffix))
         self._scope = scope

@@ -94,7 +94,7 @@ def test_a_node_does_not_dial_its_own_second_port():
     assert list_dialled(Contact(str(endpoint(1).ip), 443), Contact(str(endpoint(2).ip), 0)) == [endpoint(2)]
 
 
-@pytest.mark.guards("C-73")
+@pytest.mark.covers("C-73")
 def test_a_contact_that_does_not_answer_is_tried_again():
     """The node never gives up."""
     assert list_dialled(Contact("192.0.2.1", 0), attempts=3) == [Endpoint(IPv4Address("192.0.2.1"), 7946)] * 3

@@ -219,7 +219,7 @@ def test_unchanged_metadata_are_not_announced_again():
     run_with_local_node(run)
 
 
-@pytest.mark.guards("C-96")
+@pytest.mark.covers("C-96")
 def test_the_address_at_which_members_reached_the_node_is_remembered_after_a_leave():
     """Go 0.2.6 members refuse another one for a minute."""
 

@@ -12,7 +12,7 @@ def test_each_warning_is_logged_once() -> None:
     assert [limit.allow("a", now) for now in (0.0, 1.0, 100.0)] == [True, False, False]
 
 
-@pytest.mark.guards("T-53")
+@pytest.mark.covers("T-53")
 def test_only_some_warnings_are_logged_in_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     """The log also gets the number of the others, in the next minute."""
     limit = LogRateLimit()

@@ -118,7 +118,7 @@ def test_an_evicted_node_is_not_tried():
     assert set(found) == {endpoint(4)}
 
 
-@pytest.mark.guards("T-48")
+@pytest.mark.covers("T-48")
 def test_the_number_of_attempts_at_once_is_limited():
     """The other streams are free for other work. The nodes that are known for longest are tried first."""
     nodes = [make_saved_node(number) for number in range(2, 200)]

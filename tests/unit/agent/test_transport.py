@@ -142,7 +142,7 @@ def test_two_nodes_join_each_other_over_loopback():
     run_scenario(scenario, "a", "b")
 
 
-@pytest.mark.guards("T-78")
+@pytest.mark.covers("T-78")
 def test_the_packets_of_hidden_members_go_to_the_relay_and_their_gossip_to_the_node():
     """The node listens on all addresses, so IPv4 addresses arrive in the form of IPv6."""
 

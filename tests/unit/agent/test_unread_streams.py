@@ -94,7 +94,7 @@ def test_a_closed_stream_that_was_read_to_its_end_causes_no_error_later(monkeypa
     assert asyncio.run(run()) == (SIZE, [])
 
 
-@pytest.mark.guards("T-56")
+@pytest.mark.covers("T-56")
 def test_closed_streams_that_are_not_read_can_store_only_a_limited_amount(monkeypatch):
     """The oldest stream is aborted. The clients that connected last still get all data."""
     monkeypatch.setattr(gossip, "_MAX_UNSENT_BYTES", 2 * SIZE)

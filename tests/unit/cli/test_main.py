@@ -209,7 +209,7 @@ def test_a_failed_launch_is_an_error_of_one_line(run, monkeypatch):
 # --- a good command line
 
 
-@pytest.mark.guards("C-31")
+@pytest.mark.covers("C-31")
 def test_without_options_the_defaults_are_those_of_the_original(run, plans):
     assert run(*USERS) == (0, "", "")
     plan, agent = get_only_plan(plans)
@@ -310,7 +310,7 @@ def test_each_option_reaches_the_plan(run, plans, command):
     check_given(*get_only_plan(plans))
 
 
-@pytest.mark.guards("C-31")
+@pytest.mark.covers("C-31")
 def test_each_option_can_be_a_variable(run, plans):
     """The command line has priority."""
     env = {"WESHER_" + name.upper().replace("-", "_"): value for name, value in GIVEN.items()}

@@ -115,7 +115,7 @@ def test_a_runtime_directory_of_root_may_have_only_sockets(tmp_path: Path) -> No
     assert "other programs' files" in get_error(lambda: hand_over_runtime(str(tmp_path / "system"), AGENT))
 
 
-@pytest.mark.guards("T-35")
+@pytest.mark.covers("T-35")
 @pytest.mark.root
 def test_a_directory_of_another_user_is_not_handed_over(tmp_path: Path) -> None:
     """This is true even if it is empty."""
@@ -138,7 +138,7 @@ def test_a_file_or_a_link_in_place_of_the_directory_is_refused(tmp_path: Path, k
     assert 0 == get_ownership(tmp_path / "target")[0]
 
 
-@pytest.mark.guards("T-35")
+@pytest.mark.covers("T-35")
 @pytest.mark.root
 @pytest.mark.parametrize("kind", ["symlink", "fifo", "directory", "hard link"])
 def test_a_state_file_that_is_a_link_or_no_regular_file_is_refused(tmp_path: Path, kind: str) -> None:

@@ -20,7 +20,7 @@ def descriptor() -> Iterator[int]:
     os.close(fd)
 
 
-@pytest.mark.guards("T-20")
+@pytest.mark.covers("T-20")
 def test_a_client_that_is_not_accepted_yet_cannot_send_a_descriptor(descriptor: int) -> None:
     """The helper listens early, and accepts a client only at the end of its start."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:

@@ -113,7 +113,7 @@ def test_a_name_is_replaced_whatever_its_case_and_with_a_warning_while_it_is_in_
     assert desk.is_revoked(web1.key, db1)
 
 
-@pytest.mark.guards("T-64")
+@pytest.mark.covers("T-64")
 def test_a_statement_that_no_owner_has_signed_counts_for_nothing(desk: Desk) -> None:
     db1, db2, web1 = desk.own("db1", "db2", "web1")
     desk.user = "thief"

@@ -267,7 +267,7 @@ def test_no_program_can_open_the_file_while_lines_move() -> None:
         assert path.read_bytes() == operators(INTERLEAVED)
 
 
-@pytest.mark.guards("C-92")
+@pytest.mark.covers("C-92")
 @given(files(), st.lists(line_sets, max_size=4))
 def test_only_managed_lines_are_written_before_the_end(content: bytes, sets: list[list[Line]]) -> None:
     """Each byte of the operator's keeps its offset, and is not even written again."""
@@ -305,7 +305,7 @@ def test_the_lines_of_other_instances_stay_in_their_order(content: bytes, lines:
     assert others == [piece for piece in now if is_managed(piece) and not piece.strip().endswith(BANNER)]
 
 
-@pytest.mark.guards("C-91")
+@pytest.mark.covers("C-91")
 def test_lines_with_the_old_banner_are_removed_only_by_the_launcher() -> None:
     """The Go wesher 0.2 left them. The launcher knows whether they may belong to another instance."""
     content = b"127.0.0.1 localhost\n10.0.0.4\told\t" + OLD_BANNER + b"\n"
@@ -352,7 +352,7 @@ def test_the_operators_last_line_gets_an_end_only_if_there_are_names() -> None:
         assert b"127.0.0.1 localhost" == path.read_bytes()
 
 
-@pytest.mark.guards("C-90")
+@pytest.mark.covers("C-90")
 def test_a_managed_line_is_the_same_as_in_the_go_wesher() -> None:
     """So each program recognises the lines of the other. The lines are sorted, so equal sets give equal files."""
     with hosts_file(b"127.0.0.1 localhost\n") as (path, file):
@@ -855,7 +855,7 @@ KILLED = [
 
 
 @pytest.mark.full
-@pytest.mark.guards("T-15", "T-49")
+@pytest.mark.covers("T-15", "T-49")
 @pytest.mark.parametrize(("content", "first", "second"), KILLED)
 def test_a_write_can_be_killed_after_any_byte(content: bytes, first: list[Line], second: list[Line]) -> None:
     """The operator's lines stay, no half line has a meaning, and the next helper repairs the file."""
@@ -872,7 +872,7 @@ def test_a_reader_finds_valid_lines_after_any_byte_of_a_write(content: bytes, li
         check_states(content, path.read_bytes(), disk.steps)
 
 
-@pytest.mark.guards("T-15")
+@pytest.mark.covers("T-15")
 @settings(max_examples=50)
 @given(files(), line_sets, line_sets)
 def test_the_operators_bytes_are_restored_after_a_kill(content: bytes, first: list[Line], second: list[Line]) -> None:

@@ -188,7 +188,7 @@ def pad(size: int) -> bytes:
     return lines + b"\n" * (size - len(lines))
 
 
-@pytest.mark.guards("T-49")
+@pytest.mark.covers("T-49")
 @pytest.mark.parametrize("operators_bytes", [0, 200, 960, 1010, 1024, 1040, 1100, 3500])
 def test_a_lookup_is_right_from_the_first_name_to_a_stop_and_after_it(history: History, operators_bytes: int) -> None:
     history.path.write_bytes(pad(operators_bytes))
@@ -201,7 +201,7 @@ def test_a_lookup_is_right_from_the_first_name_to_a_stop_and_after_it(history: H
     assert_safe(history)
 
 
-@pytest.mark.guards("T-49")
+@pytest.mark.covers("T-49")
 @pytest.mark.parametrize(("staying", "visitors"), [(1, 2), (15, 15)])
 def test_a_name_that_stays_is_always_found(history: History, staying: int, visitors: int) -> None:
     file = history.open()

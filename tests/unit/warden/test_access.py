@@ -24,7 +24,7 @@ def get_rights(helper: Helper, address: Address) -> set[str]:
     return {pattern for pattern, addresses in helper.machine.access.sets.items() if address in addresses}
 
 
-@pytest.mark.guards("T-66")
+@pytest.mark.covers("T-66")
 @pytest.mark.parametrize("works", range(9))
 @pytest.mark.parametrize("is_inherited", [False, True])
 def test_an_address_only_ever_has_the_rights_of_the_peer_that_holds_it(works: int, is_inherited: bool) -> None:

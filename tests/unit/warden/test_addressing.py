@@ -38,7 +38,7 @@ def test_the_hash_is_the_same_as_in_go(vector: dict[str, str]) -> None:
     assert int(vector["hash"], 16) == fnv1a_128(vector["name"].encode())
 
 
-@pytest.mark.guards("C-63")
+@pytest.mark.covers("C-63")
 @pytest.mark.parametrize(("name", "net", "address"), DERIVED)
 def test_attempt_0_gives_the_address_of_the_go_wesher(name: str, net: str, address: str) -> None:
     """A Go node has only this address."""

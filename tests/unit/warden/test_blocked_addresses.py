@@ -44,7 +44,7 @@ ENDS: dict[str, Callable[[Helper], object]] = {
 }
 
 
-@pytest.mark.guards("T-70")
+@pytest.mark.covers("T-70")
 @pytest.mark.parametrize("end", ENDS)
 def test_an_address_stays_blocked_for_three_days_after_its_tunnel_whatever_the_agent_does(end: str) -> None:
     helper = Helper(replace(PINNED, max_peers=3)).configured(A, C)
@@ -62,7 +62,7 @@ def test_an_address_stays_blocked_for_three_days_after_its_tunnel_whatever_the_a
     assert helper.rebooted().link.blocked.isdisjoint([A.overlay_addr])
 
 
-@pytest.mark.guards("T-70")
+@pytest.mark.covers("T-70")
 def test_neither_bye_nor_a_stop_unblocks_anything() -> None:
     helper = Helper().configured(A, B)
     helper.drop(A)
@@ -73,7 +73,7 @@ def test_neither_bye_nor_a_stop_unblocks_anything() -> None:
     assert helper.rebooted().link.blocked == {A.overlay_addr, B.overlay_addr, OWN_ADDRESS}
 
 
-@pytest.mark.guards("T-70")
+@pytest.mark.covers("T-70")
 @pytest.mark.parametrize("is_rebooted", [False, True])
 def test_all_addresses_stay_blocked_after_a_kill(is_rebooted: bool) -> None:
     """The next agent's first peers come before gossip has found any node."""
@@ -115,7 +115,7 @@ def test_a_route_that_could_not_be_removed_does_not_outlast_the_block() -> None:
     assert (helper.link.routes, helper.link.blocked) == (set(), {OWN_ADDRESS})
 
 
-@pytest.mark.guards("T-08")
+@pytest.mark.covers("T-08")
 def test_at_the_limit_only_known_and_approved_nodes_get_a_tunnel(monkeypatch: pytest.MonkeyPatch) -> None:
     assert mesh.MAX_BLOCKED == 65536
     monkeypatch.setattr(mesh, "MAX_BLOCKED", 3)
@@ -180,7 +180,7 @@ def test_an_advertised_network_takes_no_address_that_has_had_a_tunnel() -> None:
     assert helper.send(Op.READ, Topic.LANS, 0).decode().split() == [str(LAN), f"{B.overlay_addr}/32", "10.0.0.0/9"]
 
 
-@pytest.mark.guards("T-50")
+@pytest.mark.covers("T-50")
 def test_a_new_peer_gets_no_address_in_an_advertised_network() -> None:
     """Nodes choose their names, and so their addresses. One could take the address of a host nearby."""
     helper = Helper(surroundings=Surroundings(lans=(LAN,))).addressed()

@@ -51,7 +51,7 @@ def test_a_line_that_does_not_fit_into_the_pipe_is_dropped() -> None:
     write.assert_called_once()
 
 
-@pytest.mark.guards("T-34")
+@pytest.mark.covers("T-34")
 def test_an_error_begins_a_new_line_if_other_processes_use_the_same_pipe(capfd: pytest.CaptureFixture[str]) -> None:
     """A hostile agent may have written half a line into the pipe. The error must not become a part of it."""
     os.write(2, b'{"half')

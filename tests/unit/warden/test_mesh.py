@@ -52,7 +52,7 @@ REQUESTS = {
 }
 
 
-@pytest.mark.guards("T-02")
+@pytest.mark.covers("T-02")
 @pytest.mark.parametrize("op", Op)
 def test_only_a_peer_before_the_address_and_a_request_after_bye_are_out_of_order(op: Op) -> None:
     new = Helper(OWNED)

@@ -64,7 +64,7 @@ def holding(pinned: Pinned, *peers: Peer) -> Helper:
 # --- which names get a line ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.guards("C-93")
+@pytest.mark.covers("C-93")
 def test_a_node_with_a_refused_name_keeps_its_tunnel_and_the_agent_learns_why() -> None:
     wanted = A, peer("wpad", 7), peer("git.corp.example", 8), B
     helper = Helper()

@@ -65,7 +65,7 @@ UNUSABLE = {
 }
 
 
-@pytest.mark.guards("T-71")
+@pytest.mark.covers("T-71")
 @pytest.mark.parametrize(("earlier", "wanted"), UNUSABLE.values(), ids=UNUSABLE)
 def test_only_a_public_peer_with_a_tunnel_can_be_a_relay(earlier: list[Peer], wanted: Peer) -> None:
     """Otherwise WireGuard's packets could go round in a loop, or leave for a port that the agent chooses."""
@@ -106,7 +106,7 @@ def test_one_check_drops_a_refused_relay_and_the_peers_behind_it() -> None:
     assert helper.has(C)
 
 
-@pytest.mark.guards("T-71")
+@pytest.mark.covers("T-71")
 @pytest.mark.parametrize("end", ["another endpoint", "dropped", "the administrator's network"])
 def test_a_former_relays_address_stays_blocked_while_wireguard_sends_there(end: str) -> None:
     """The agent can invent a relay, and then tell the helper that the peer's endpoint is learned."""

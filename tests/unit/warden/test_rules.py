@@ -428,7 +428,7 @@ def test_the_suffix_changes_the_name_in_the_line(name: str, suffix: str, line: s
     assert line in (add_suffix(pinned, name), None)
 
 
-@pytest.mark.guards("T-72")
+@pytest.mark.covers("T-72")
 @pytest.mark.parametrize(
     ("node", "name", "has_line"),
     [

@@ -310,7 +310,7 @@ def test_the_helper_takes_no_descriptors_from_an_agent(start: Start) -> None:
 # --- floods ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.guards("T-19")
+@pytest.mark.covers("T-19")
 def test_a_flood_of_requests_delays_neither_a_signal_nor_a_check(start: Start) -> None:
     serving = start()
     agent = serving.agent.configure(A)

@@ -16,7 +16,7 @@ from wesher.common.policy.grants import FromGuest, FromNode, Grant, Target
 from wesher.common.policy.policy import Policy
 from wesher.common.service.running_helper import ConfiguredSettings
 from wesher.common.wording.text import Name
-from wesher.gateway.exits import read_other_addresses
+from wesher.gateway.kernel_routes import read_other_addresses
 from wesher.gateway.roster import Roster, read_roster
 from wesher.launcher.names.recorded_names import read_recorded_names
 

@@ -47,7 +47,7 @@ from wesher.common.waiting import pause
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name, abbreviate_list
-from wesher.gateway.exits import read_exits
+from wesher.gateway.kernel_routes import read_out_interfaces
 from wesher.launcher.firewall.trusted_links import find_untrusted_bridges
 from wesher.launcher.wireguard.link import find_route_interface, find_rules_in_front
 
@@ -604,7 +604,7 @@ def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Finding], *, has_b
 
 def _is_remote_private(address: Address) -> bool:
     """Return whether this is a private address to which only a default route leads."""
-    return address.is_private and not any(read_exits([ip_network(address)], ()).values())
+    return address.is_private and not any(read_out_interfaces([ip_network(address)], ()).values())
 
 
 def find_hosts_name(daemon: Daemon, node: Name) -> Name:

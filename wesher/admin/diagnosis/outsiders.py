@@ -16,7 +16,7 @@ from wesher.admin.diagnosis.examiner import resolve
 from wesher.admin.diagnosis.targets import split_port
 from wesher.common.host.addresses import find_guest_interfaces, is_of_this_host
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.gateway.exits import find_route
+from wesher.gateway.kernel_routes import find_route
 from wesher.launcher.firewall.trusted_links import TRUSTED_GROUP, is_trusted
 from wesher.launcher.routing.local_use import list_parts_in_use
 from wesher.warden.rules import covers
@@ -37,9 +37,9 @@ def find_barriers(daemon: Daemon, status: NodeStatus, target: str) -> Iterator[D
         return
 
     route = find_route(address)
-    if route is None or route.exit.interface == daemon.interface:
+    if route is None or route.out_interface.name == daemon.interface:
         return
-    link = route.exit.interface
+    link = route.out_interface.name
     if is_trusted(link) or find_guest_interfaces().get(link):  # these count as the host
         return
 

@@ -296,12 +296,12 @@ def _examine_direct_route(status: NodeStatus, accepted: ListedSubnet, address: A
     """Return the steps to `address` if this host may reach it without a tunnel and does so, and otherwise none."""
     if not is_direct_allowed(str(status.node.interface), address):
         return {}
-    exit_name = find_users_route(address)
-    if exit_name in ("", str(status.node.interface)):
+    out_interface = find_users_route(address)
+    if out_interface in ("", str(status.node.interface)):
         return {}
     return {
         "subnet": ok(f"this node accepts {accepted.subnet}, but is on the same network as {address}"),
-        "route": ok(f"this host reaches {address} through {exit_name}, without a tunnel"),
+        "route": ok(f"this host reaches {address} through {out_interface}, without a tunnel"),
     }
 
 
@@ -386,10 +386,10 @@ def _explain_missing_gateway(status: NodeStatus, members: Iterable[ListedMember]
 
 def examine_route(status: NodeStatus, address: Address) -> Finding:
     """Return the step that says whether the kernel routes `address` into the tunnels."""
-    exit_name = find_users_route(address)
-    if exit_name == str(status.node.interface):
-        return ok(f"{address} is routed through {exit_name}")
-    path = f"packets leave through {exit_name}" if exit_name else "there is no route"
+    out_interface = find_users_route(address)
+    if out_interface == str(status.node.interface):
+        return ok(f"{address} is routed through {out_interface}")
+    path = f"packets leave through {out_interface}" if out_interface else "there is no route"
     return broken(Fault.OTHER_ROUTE(address=address, interface=status.node.interface, path=path))
 
 

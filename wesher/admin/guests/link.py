@@ -42,7 +42,6 @@ from wesher.common.waiting import retry
 from wesher.common.wire.endpoint import is_private
 from wesher.gateway import state, upkeep
 from wesher.gateway.exit_filter import EXIT_FILTER_FILE, format_exit_filter, read_exit_filter
-from wesher.gateway.exits import is_catch_all
 from wesher.gateway.guests import (
     GuestsLink,
     has_peers,
@@ -54,7 +53,8 @@ from wesher.gateway.guests import (
     remove_peers,
     select_peers,
 )
-from wesher.gateway.health import judge, read_plan_exits
+from wesher.gateway.health import judge, read_plan_out_interfaces
+from wesher.gateway.kernel_routes import is_catch_all
 from wesher.gateway.names import service as names
 from wesher.gateway.rules import NAMES_PORT
 from wesher.gateway.running_rules import adopt_running_rules
@@ -462,7 +462,7 @@ def _find_forwarding_problems() -> Iterator[str]:
         yield "this node's current access rules don't apply to its guests yet; run: sudo wesher gateway"
 
     plan = read_forwarding(interface=None, routes=None)
-    exits = read_plan_exits(plan)
+    exits = read_plan_out_interfaces(plan)
     # Without the subnets, only the guests' own traffic is judged.
     overlays = [overlay._replace(subnets=()) for overlay in plan.overlays]
     _, warnings = judge(replace(plan, overlays=overlays), exits)

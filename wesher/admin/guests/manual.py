@@ -28,7 +28,6 @@ from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.service.systemd import has_systemd
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name, escape_name
-from wesher.gateway.exits import read_exits
 from wesher.gateway.guests import (
     Guest,
     GuestsLink,
@@ -37,6 +36,7 @@ from wesher.gateway.guests import (
     read_guests,
     read_link,
 )
+from wesher.gateway.kernel_routes import read_out_interfaces
 from wesher.gateway.rules import WEB_PORTS
 from wesher.gateway.settings import read_forwarding, read_overlays
 from wesher.launcher.wireguard.link import check_port
@@ -286,8 +286,8 @@ def _describe_local_rights(guest: Guest, policy: Policy) -> str:
 def _warn_of_unrouted(reach: Sequence[Network], mesh_networks: Sequence[Network]) -> Iterator[str]:
     """Yield a warning for each private network in `reach` that is outside the mesh, and has no route of its own."""
     outside_mesh = [network for network in reach if network.is_private and not _overlaps_any(network, mesh_networks)]
-    for network, exits in read_exits(outside_mesh, ()).items():
-        if not exits:
+    for network, out_interfaces in read_out_interfaces(outside_mesh, ()).items():
+        if not out_interfaces:
             yield (
                 f"only this host's default route leads to {network}; if it is behind another node, accept that subnet "
                 "route here (/usr/share/doc/wesher/docs/guides/subnets.md)"

@@ -15,7 +15,7 @@ from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper
 from wesher.common.service.systemd import systemctl
 from wesher.launcher.routing.blocking import erase_record
-from wesher.launcher.units import stop_guarding_at_boot
+from wesher.launcher.units import stop_blocking_at_boot
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class NextBoot:
         helper_unit = self.service.unit.helper["Id"].removesuffix(".service")
         systemctl("disable", "--quiet", self.service.name)
         systemctl("stop", self.service.name, helper_unit, f"{helper_unit}.socket")
-        stop_guarding_at_boot(helper_unit)
+        stop_blocking_at_boot(helper_unit)
         forget_domains(Instance.of_unit(self.service.name))
         # The agent's unit starts wireguard-go again if the node rejoins and the kernel has no WireGuard.
         run_program("systemctl", "disable", "--now", Instance.of_unit(self.service.name).get_unit("wireguard-go"))

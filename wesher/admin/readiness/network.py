@@ -31,7 +31,7 @@ from wesher.common.policy.policy import Policy
 from wesher.common.service.systemd import can_run_services
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import abbreviate_list, escape_name
-from wesher.gateway.health import judge, read_plan_exits
+from wesher.gateway.health import judge, read_plan_out_interfaces
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.settings import read_overlays
 from wesher.gateway.system import has_rule_for, is_forwarding
@@ -419,7 +419,7 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
         yield warning(f"packets from the mesh to {_format_subnets(unforwarded)} are not forwarded; run: {command}")
     elif can_read_rules:  # links, sysctls and other programs' firewalls may still be in the way
         plan = Forwarding([Overlay(interface, start.pinned.overlay_net, networks)])
-        _, warnings = judge(plan, read_plan_exits(plan))
+        _, warnings = judge(plan, read_plan_out_interfaces(plan))
         yield from map(warning, warnings)
 
 

@@ -38,7 +38,7 @@ from wesher.common.service.running_helper import find_helper
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name
 from wesher.gateway.exit_filter import read_exit_filter
-from wesher.gateway.exits import read_other_addresses
+from wesher.gateway.kernel_routes import read_other_addresses
 from wesher.version import VERSION
 
 _LOCAL_NETMASKS: Final = {4: (16, 24), 6: (64,)}

@@ -16,7 +16,7 @@ from wesher.admin.settings.applying import Outcome, describe_reload, describe_re
 from wesher.admin.settings.clients import list_clients
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import SettingsPlan, UnknownConnections, get_daemon, review_rules
-from wesher.admin.settings.service import restart, start_guard_if_abandoned
+from wesher.admin.settings.service import restart, start_supervisor_if_abandoned
 from wesher.common.config.options import describe_value
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError
@@ -55,7 +55,7 @@ def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
     A later failure is only a warning, because a hostile agent could otherwise get the access back by failing.
     """
     began = time.time()
-    start_guard_if_abandoned(unit, file)  # a separate process, which rolls back if this one dies
+    start_supervisor_if_abandoned(unit, file)  # a separate process, which rolls back if this one dies
     ignore_signals()
     file.begin_trial(plan.text)
 

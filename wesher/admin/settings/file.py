@@ -1,7 +1,7 @@
 """A service's settings file, and the rollback of a change that is still on trial.
 
 During a trial, the previous file is kept under a backup name, and the command holds a lock. A backup without the lock
-means that the command never finished, and whoever finds it restores the file: the guard process if the command was
+means that the command never finished, and whoever finds it restores the file: the supervisor if the command was
 killed, or the service's next start after a power cut. A rollback is just a rename, so it works on a full disk.
 
 If root has edited the file since the node has read it, the edit is on trial too. The backup then has the text that is

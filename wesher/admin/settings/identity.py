@@ -28,7 +28,7 @@ from wesher.admin.settings.baseline import NAMESAKE_WAIT_S, Baseline, Regression
 from wesher.admin.settings.clients import Client, list_listening_ports
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity_record import Identity, IdentityRecord
-from wesher.admin.settings.service import restart, start_guard
+from wesher.admin.settings.service import restart, start_supervisor
 from wesher.admin.settings.verdict import (
     list_answering,
     list_carriers,
@@ -42,7 +42,7 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.launcher.identity.approved_name import read_public_key
 
 RETIRE_TIMEOUT_S: Final = 600.0
-"""How long the guard tries to retire an identity. After a power cut, the network may take a while to come back."""
+"""How long the supervisor tries to retire an identity. After a power cut, the network may take a while to come back."""
 
 _RETRY_INTERVAL_S: Final = 2.0
 
@@ -127,7 +127,7 @@ class IdentityTrial:
         `other_units` must start too. Unless `mtu` is 0, tunnels must carry packets of that size. `find_extra_fault` is
         the caller's own test, which runs last. Like the other steps, it returns what has failed, or "" if nothing has.
         """
-        start_guard(self.unit)
+        start_supervisor(self.unit)
         ignore_signals()
         self._begin(text)
 
@@ -170,7 +170,7 @@ class IdentityTrial:
         return restart(self.unit, other_units)
 
     def _retire_loser(self) -> None:
-        """Retire the identity that the node no longer has. If the agent can't do that yet, the guard keeps trying."""
+        """Retire the identity that the node no longer has. If the agent can't yet, the supervisor keeps trying."""
         self.record.discard_old_key()
         with suppress(UserError):
             retire_loser(self.file)
@@ -272,7 +272,7 @@ def retire_loser_when_possible(file: SettingsFile) -> None:
     """
     for elapsed_s in poll(FOREVER, _RETRY_INTERVAL_S):
         with file.locked(on_wait=lambda: None):  # waits silently
-            if file.is_on_trial:  # a new trial has begun, and its own guard process takes over
+            if file.is_on_trial:  # a new trial has begun, and its own supervisor takes over
                 return
             try:
                 retire_loser(file)

@@ -44,7 +44,7 @@ def choose_new_net(settings: Settings) -> Network:
     its `settings`. Raises UserError if there is none."""
     import secrets  # noqa: PLC0415 - only the first start needs these
 
-    from wesher.gateway.exits import read_exits  # noqa: PLC0415
+    from wesher.gateway.kernel_routes import read_out_interfaces  # noqa: PLC0415
 
     used_nets = []
     for name in ("routes", "accept-routes"):
@@ -57,8 +57,8 @@ def choose_new_net(settings: Settings) -> Network:
     candidates = list_free_nets(used_nets)
 
     # A wide route, such as a VPN's for all of 10.0.0.0/8, may cover them all. A narrow net is still the lesser evil.
-    exits = read_exits(candidates, tunnels=())
-    unrouted = [net for net in candidates if not exits[net]]
+    out_interfaces = read_out_interfaces(candidates, tunnels=())
+    unrouted = [net for net in candidates if not out_interfaces[net]]
     if not candidates:
         raise UserError("this host uses all the usual ranges; choose a NET, and run: sudo wesher set overlay-net=NET")
     return secrets.choice(unrouted or candidates)

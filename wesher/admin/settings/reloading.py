@@ -7,7 +7,7 @@ What protects the administrator is the review of the open connections, which com
 from __future__ import annotations
 
 from wesher.admin.settings.file import SettingsFile
-from wesher.admin.settings.service import restart, start_guard_if_abandoned
+from wesher.admin.settings.service import restart, start_supervisor_if_abandoned
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError
 from wesher.launcher.helper.reload import Reload, ReloadFailed
@@ -18,7 +18,7 @@ def change_in_place(unit: str, file: SettingsFile, text: str, reload: Reload) ->
 
     If the helper doesn't, put the previous settings back in force, and raise CommandError.
     """
-    start_guard_if_abandoned(unit, file)
+    start_supervisor_if_abandoned(unit, file)
     ignore_signals()
     file.begin_trial(text)  # first, so that a helper which starts in the meantime has the new rules too
     try:

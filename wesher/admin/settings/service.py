@@ -98,21 +98,21 @@ def _read_error(unit: str, since: float) -> str:
     return errors[0] if errors else refer_to_journal(unit)
 
 
-def start_guard(unit: str) -> None:
-    """Start `wesher service guard` as a unit of its own, which outlives this process and its login session. It waits
-    for the lock, which the caller must hold if it is about to begin a trial. Raises CommandError."""
-    _run_as_unit(*_make_guard_command(unit))
+def start_supervisor(unit: str) -> None:
+    """Start `wesher service supervise` as a unit of its own, which outlives this process and its login session. It
+    waits for the lock, which the caller must hold if it is about to begin a trial. Raises CommandError."""
+    _run_as_unit(*_make_supervisor_command(unit))
 
 
-def start_guard_if_abandoned(unit: str, file: SettingsFile) -> None:
-    """Like `start_guard`, but leave the waiting to flock(1), and only start the guard if a trial is then still open.
-    Starting Python would take longer than a change without a restart does."""
+def start_supervisor_if_abandoned(unit: str, file: SettingsFile) -> None:
+    """Like `start_supervisor`, but leave the waiting to flock(1), and only start the supervisor if a trial is then
+    still open. Starting Python would take longer than a change without a restart does."""
     script = 'flock "$1" test ! -e "$2" || { shift 2; exec "$@"; }'
-    _run_as_unit("/bin/sh", "-c", script, "sh", file.lock_path, file.backup_path, *_make_guard_command(unit))
+    _run_as_unit("/bin/sh", "-c", script, "sh", file.lock_path, file.backup_path, *_make_supervisor_command(unit))
 
 
-def _make_guard_command(unit: str) -> list[str]:
-    return [sys.executable, "-I", "-m", "wesher", "service", "guard", unit]
+def _make_supervisor_command(unit: str) -> list[str]:
+    return [sys.executable, "-I", "-m", "wesher", "service", "supervise", unit]
 
 
 def _run_as_unit(*command: str) -> None:
@@ -161,9 +161,9 @@ def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> N
             _roll_back_at_start(unit, file, report)
 
         # If an IdentityRecord is left over, a change of name or address is unfinished: the mesh has yet to drop the
-        # identity that the node no longer uses. That takes a running agent, so leave it to a separate guard process.
+        # identity that the node no longer uses. That takes a running agent, so leave it to a separate supervisor.
         if not file.is_on_trial and IdentityRecord.load(file) is not None:
-            start_guard(unit.removesuffix(".service"))
+            start_supervisor(unit.removesuffix(".service"))
 
 
 def _roll_back_at_start(unit: str, file: SettingsFile, report: Callable[[str], None]) -> None:

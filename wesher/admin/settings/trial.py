@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from wesher.admin.settings.baseline import Baseline, await_recovery
 from wesher.admin.settings.file import SettingsFile
-from wesher.admin.settings.service import restart, start_guard
+from wesher.admin.settings.service import restart, start_supervisor
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import NeedsForce
 
@@ -21,9 +21,9 @@ def try_settings(
     """Restart `unit` with `text` as the settings. If that breaks anything, roll back and raise NeedsForce.
 
     The caller must hold the lock of `file`. `other_units` must start too, and tunnels must carry packets of `mtu`
-    bytes. After any other exception, the guard (a separate process, see `start_guard`) rolls back.
+    bytes. After any other exception, the supervisor (a separate process, see `start_supervisor`) rolls back.
     """
-    start_guard(unit)
+    start_supervisor(unit)
     ignore_signals()
     file.begin_trial(text)
     fault = restart(unit, other_units) or await_recovery([baseline], mtu=mtu)

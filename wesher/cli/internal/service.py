@@ -154,7 +154,7 @@ def record(unit: str) -> None:
 
 @service.command()
 @click.argument("unit")
-def guard(unit: str) -> None:
+def supervise(unit: str) -> None:
     """Undo the change to UNIT if `wesher set` exits too early."""
     file = SettingsFile.of_service(unit)
     with file.locked(on_wait=lambda: None):

@@ -292,6 +292,15 @@ def has_table(table: str) -> bool:
         return bool(netfilter.ask(_GETTABLE, encode_table(table)))
 
 
+def name_saved_copy(name: str) -> str:
+    """Return the name that one of our tables or chains has in the output of `nft list ruleset`.
+
+    Their names end in a space, which nft drops. If an operator saves the ruleset and loads it later, the kernel gets a
+    second table under this name, with our old rules.
+    """
+    return name.rstrip()
+
+
 def delete_if_present(table: str, owner: socket.socket | None = None) -> None:
     """Delete a table, unless a socket other than `owner` owns it."""
     with suppress(OSError):
@@ -392,7 +401,7 @@ def add_twins(chains: Sequence[Chain]) -> list[Chain]:
     space when it saves a ruleset, so in the copy, the two chains are merged, and the twin's `accept` comes first.
     """
     spaced_chains = [chain for chain in chains if chain.name.endswith(" ")]
-    twins = [chain._replace(name=chain.name.rstrip(), rules=[accept()]) for chain in spaced_chains]
+    twins = [chain._replace(name=name_saved_copy(chain.name), rules=[accept()]) for chain in spaced_chains]
     return [*twins, *chains]
 
 

@@ -1,7 +1,7 @@
 """What one node lets in. A rule opens the node itself or, if it has a destination, that part of a subnet.
 
 This is the only code that evaluates access rules. `plan`, `access`, `why`, the report, the assertions and the lock-out
-guard all ask it, and launcher/firewall/access_table.py and gateway/rules.py compile its grants for the kernel.
+check all ask it, and launcher/firewall/access_table.py and gateway/rules.py compile its grants for the kernel.
 tests/contract/test_one_answer.py sends packets through those tables to hold them all to one answer.
 """
 

@@ -94,7 +94,7 @@ def open_access_table(
     `stored` is the socket that the service manager keeps for the next helper, if it does. That one is then used.
     """
     table = name_table(pinned.interface)
-    _delete_saved_copy(table)
+    nft.delete_if_present(nft.name_saved_copy(table))
 
     flags = choose_table_flags(has_store=stored is not None)
     try:
@@ -110,14 +110,8 @@ def open_access_table(
 def remove_access_table(interface: str, stored: socket.socket | None) -> None:
     """Remove what an earlier run with --allow has left, if anything."""
     table = name_table(interface)
-    _delete_saved_copy(table)
+    nft.delete_if_present(nft.name_saved_copy(table))
     nft.delete_if_present(table, stored)
-
-
-def _delete_saved_copy(table: str) -> None:
-    """Our table's name ends in a space, which nft drops when an operator saves the ruleset. If they load that ruleset
-    later, the kernel gets a second table, with our old rules and a name without the space."""
-    nft.delete_if_present(table.rstrip())
 
 
 def empty_sets(owner: socket.socket, pinned: Pinned) -> None:

@@ -40,7 +40,7 @@ def confine_agent(unit: str) -> bool:
     egress = _read_wanted_egress(unit)
     table = name_egress_table(unit)  # not named after the interface, which may have changed
 
-    nft.delete_if_present(table.rstrip())  # a copy from a saved ruleset
+    nft.delete_if_present(nft.name_saved_copy(table))
     if egress is None:
         nft.delete_if_present(table, stored)
         _report(manager, "there is no table")

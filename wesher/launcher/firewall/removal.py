@@ -29,7 +29,7 @@ def remove_firewall(interface: str, confined_uid: str = "") -> None:
 
     lasting_table = name_lasting_table(interface)
     delete_copy(lasting_table)
-    delete_copy(lasting_table.rstrip())
+    delete_copy(nft.name_saved_copy(lasting_table))
 
 
 def delete_copy(table: str) -> None:

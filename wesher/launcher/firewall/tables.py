@@ -121,7 +121,7 @@ def load_firewall(
         restoration = list(_list_changes(guard, egress, lasting_table, TableFlag(0), has_bridge_table=has_bridge_table))
         if not owned_table:  # then a flush opens a gap, of which `status --check` has to know
             restoration.append(nft.add_chain(lasting_table, RESTORED_CHAIN))
-        stale_table = name_table(interface).rstrip() if guard.pinned.allow else ""
+        stale_table = nft.name_saved_copy(name_table(interface)) if guard.pinned.allow else ""
         keeper = KeeperJob(owner, lasting_table, restoration, stale_table)
     return Firewall(access, keeper, owned_table or lasting_table, egress)
 
@@ -147,7 +147,7 @@ def restore_lasting_copy(interface: str, owned_table: str) -> bool:
 def _load_lasting_copy(netfilter: Netlink, guard: Guard, egress: Egress | None) -> bool:
     """Load the lasting copy, and return whether the kernel has accepted its bridge table. Raises OSError."""
     table = name_lasting_table(guard.pinned.interface)
-    delete_copy(table.rstrip())  # one from a saved ruleset
+    delete_copy(nft.name_saved_copy(table))
     try:
         commit(netfilter, _list_changes(guard, egress, table, TableFlag(0), has_bridge_table=True))
     except OSError:

@@ -97,9 +97,9 @@ def find_diverted_subnets(interface: str) -> list[Diagnosis]:
         wesher_links = [link.name for link in _read_host(subnet).links if link.alias == ALIAS]
         size = subnet.num_addresses
         for address in (subnet[size // 4], subnet[size * 3 // 4]):
-            exit_name = find_users_route(address)
-            if exit_name and exit_name not in wesher_links and not is_direct_allowed(interface, address):
-                path = f"packets leave through {exit_name}"
+            out_interface = find_users_route(address)
+            if out_interface and out_interface not in wesher_links and not is_direct_allowed(interface, address):
+                path = f"packets leave through {out_interface}"
                 faults.append(Fault.OTHER_ROUTE(address=address, interface=interface, path=path))
                 break
     return faults
@@ -158,8 +158,8 @@ def is_answered_on_own_link(client: Address, local: Address, port: int) -> bool:
         own_links = {address.index for address in dumps.read_addresses(routing) if address.local == local}
     if route is None:
         return False
-    exits, _ = dumps.next_hops(attributes(route, rtnetlink.ROUTE.size))
-    return not own_links.isdisjoint(exits)
+    out_interfaces, _ = dumps.next_hops(attributes(route, rtnetlink.ROUTE.size))
+    return not own_links.isdisjoint(out_interfaces)
 
 
 def _read_host(subnet: Network) -> HostNetworks:

@@ -224,7 +224,7 @@ def test_a_file_that_is_no_socket_gets_no_request(path, make):
         get(path, Reply)
 
 
-@pytest.mark.guards("T-35")
+@pytest.mark.covers("T-35")
 def test_the_client_connects_to_the_socket_that_it_has_checked(tmp_path, path, monkeypatch):
     """An attacker can put another file in its place after the check."""
     real_fstat = os.fstat

@@ -77,7 +77,7 @@ def test_a_host_keeps_the_settings_of_the_token() -> None:
     assert merge(text, LAB) == merge(PACKAGED, LAB)
 
 
-@pytest.mark.guards("T-77")
+@pytest.mark.covers("T-77")
 @pytest.mark.parametrize(
     "text",
     [
@@ -99,7 +99,7 @@ def test_a_setting_of_the_administrator_stays(text: str) -> None:
         merge("", LAB, {"WESHER_HOSTS_SUFFIX": "corp.example"})
 
 
-@pytest.mark.guards("T-77")
+@pytest.mark.covers("T-77")
 @pytest.mark.parametrize(
     ("name", "own"),
     [
@@ -116,7 +116,7 @@ def test_each_setting_that_contradicts_is_named(name: str, own: str) -> None:
         merge(f"{name}={own}\n", LAB | {"WESHER_JOIN": "[192.0.2.1]"})
 
 
-@pytest.mark.guards("T-77")
+@pytest.mark.covers("T-77")
 @pytest.mark.parametrize(
     "edit",
     [
@@ -150,7 +150,7 @@ def test_an_empty_assignment_sets_nothing(empty: str, end: str) -> None:
     assert effective(merge(text, LAB)) == given(LAB)
 
 
-@pytest.mark.guards("T-77")
+@pytest.mark.covers("T-77")
 @pytest.mark.parametrize(
     "net", ["203.0.113.0/24", "8.0.0.0/7", "172.0.0.0/8", "100.0.0.0/8", "2000::/3", "2001:db8::/32", "fec0::/10"]
 )
@@ -167,7 +167,7 @@ def test_only_the_administrator_chooses_a_public_overlay_net(net: str) -> None:
         merge(own, LAB)
 
 
-@pytest.mark.guards("T-77")
+@pytest.mark.covers("T-77")
 @pytest.mark.parametrize("suffix", ["debian.org", "org", "google.internal", "internal", "lan", "lab.org", "Debian.ORG"])
 def test_only_the_administrator_chooses_a_suffix_in_which_servers_have_names(suffix: str) -> None:
     """With the suffix debian.org, the member `deb` of a stranger's mesh would get the packets for deb.debian.org."""

@@ -26,7 +26,7 @@ NEW = {"WESHER_ALLOW": "anna:22"}
 
 def make_restart_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(closing, "restart", lambda *_: "wesher.service fails")
-    monkeypatch.setattr(closing, "start_guard_if_abandoned", lambda *_: None)
+    monkeypatch.setattr(closing, "start_supervisor_if_abandoned", lambda *_: None)
     monkeypatch.setattr(closing, "ignore_signals", lambda: None)
     monkeypatch.setattr(applying, "read_messages", lambda *_: [])
 

@@ -61,7 +61,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     monkeypatch.setattr(planning, "can_run_services", lambda: True)
     monkeypatch.setattr(planning, "find_untrusted_bridges", lambda _: {})
     monkeypatch.setattr(closing, "restart", node.restart)
-    monkeypatch.setattr(closing, "start_guard_if_abandoned", lambda *_: None)
+    monkeypatch.setattr(closing, "start_supervisor_if_abandoned", lambda *_: None)
     monkeypatch.setattr(closing, "ignore_signals", lambda: None)
     monkeypatch.setattr("wesher.admin.settings.applying.read_messages", lambda *_: [])
     return node
@@ -133,7 +133,7 @@ def test_a_rollback_returns_to_what_was_in_force_and_keeps_the_edit(node: Node) 
 
     file.begin_trial(f"{edited}WESHER_MTU=1300\n")
     node.restart()
-    for _ in range(2):  # the guard repeats this if the command is killed
+    for _ in range(2):  # the supervisor repeats this if the command is killed
         file.restore()
     file.end_trial()
 

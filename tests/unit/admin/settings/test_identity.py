@@ -69,7 +69,7 @@ def cut_power_at(step: int, patch: pytest.MonkeyPatch) -> None:
 def test_after_a_power_cut_at_any_step_one_identity_is_whole_and_only_the_other_is_revoked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    for module, name in ((identity, "ignore_signals"), (identity, "start_guard"), (service, "systemctl")):
+    for module, name in ((identity, "ignore_signals"), (identity, "start_supervisor"), (service, "systemctl")):
         monkeypatch.setattr(module, name, Mock())
     monkeypatch.setattr(IdentityTrial, "_rejoin", lambda *_: "")
     monkeypatch.setattr(identity, "await_recovery", lambda *_, **__: fault)
@@ -78,7 +78,7 @@ def test_after_a_power_cut_at_any_step_one_identity_is_whole_and_only_the_other_
         host = Host(tmp_path / str(step))
         monkeypatch.setattr(Daemon, "post", host.post)
         monkeypatch.setattr(SettingsFile, "of_service", lambda _, file=host.file: file)
-        monkeypatch.setattr(service, "start_guard", lambda _, file=host.file: identity.retire_loser(file))
+        monkeypatch.setattr(service, "start_supervisor", lambda _, file=host.file: identity.retire_loser(file))
         trial = IdentityTrial("wesher", host.file, Daemon("", ""), Mock(), host.record, Approval(NEW_KEY, "approve"))
         with monkeypatch.context() as patch, suppress(PowerCut, CommandError):
             cut_power_at(step, patch)

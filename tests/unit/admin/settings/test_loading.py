@@ -21,7 +21,7 @@ from wesher.common.config.changes import apply_changes
 from wesher.common.output.messages import UserError
 from wesher.common.service import instance, systemd
 from wesher.common.service.instance import Instance, read_variables
-from wesher.gateway import exits
+from wesher.gateway import kernel_routes
 
 NET = "WESHER_OVERLAY_NET=10.70.0.0/16\n"
 GOOD = f"{NET}WESHER_MTU=1300\n"
@@ -71,7 +71,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(systemd, "read_properties", lambda _: host.unit)
     monkeypatch.setattr(loading, "rerun_earlier_units", lambda _: None)
     monkeypatch.setattr(alarm, "run_program", lambda *words: host.commands.append(" ".join(words)))
-    monkeypatch.setattr(exits, "read_exits", lambda nets, tunnels: dict.fromkeys(nets, ()))
+    monkeypatch.setattr(kernel_routes, "read_out_interfaces", lambda nets, tunnels: dict.fromkeys(nets, ()))
     return host
 
 
@@ -198,10 +198,10 @@ def test_a_new_mesh_gets_a_narrow_net_once(host: Host, capsys: pytest.CaptureFix
 
 
 def test_a_new_net_avoids_routes_subnets_and_other_meshes(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    def read_exits(nets: list[Any], tunnels: object) -> dict[Any, list[str]]:
+    def read_out_interfaces(nets: list[Any], tunnels: object) -> dict[Any, list[str]]:
         return {net: ["eth0"] if net.overlaps(ip_network("10.64.0.0/12")) else [] for net in nets}
 
-    monkeypatch.setattr(exits, "read_exits", read_exits)
+    monkeypatch.setattr(kernel_routes, "read_out_interfaces", read_out_interfaces)
     (host.directory / "wesher-lab").write_text("WESHER_OVERLAY_NET=10.80.0.0/14\n")
     text = host.start("WESHER_ROUTES=10.84.0.0/15\nWESHER_ACCEPT_ROUTES=10.87.3.0/24\n")
     assert read_variables(text)["WESHER_OVERLAY_NET"] == "10.86.0.0/16"

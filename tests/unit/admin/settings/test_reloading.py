@@ -92,7 +92,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
         monkeypatch.setattr(reload, "RULES_DIRECTORY", str(tmp_path))
         monkeypatch.setattr(reload, "_open_rules", lambda _, flags: os.open(rules, flags))  # we may not be root
         monkeypatch.setattr(reload, "list_transactions", lambda *_: [[]])
-        monkeypatch.setattr(reloading, "start_guard_if_abandoned", lambda *_: None)
+        monkeypatch.setattr(reloading, "start_supervisor_if_abandoned", lambda *_: None)
         monkeypatch.setattr(reloading, "ignore_signals", lambda: None)
         monkeypatch.setattr(reloading, "restart", lambda _: made.restarts.append(file.read()))
         yield made

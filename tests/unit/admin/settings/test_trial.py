@@ -118,7 +118,7 @@ def try_change(file: SettingsFile, monkeypatch: pytest.MonkeyPatch) -> Callable[
             is_silent = file.read() == "new" and clock.now_s < silent_s
             return {Name("web"): Proof(1.0), Name("hotel"): Proof(None if is_silent else 1.0)}
 
-        monkeypatch.setattr(trial, "start_guard", lambda _: None)
+        monkeypatch.setattr(trial, "start_supervisor", lambda _: None)
         monkeypatch.setattr(trial, "ignore_signals", lambda: None)
         monkeypatch.setattr(trial, "restart", restart)
         monkeypatch.setattr(baseline, "observe", observe)

@@ -60,7 +60,7 @@ def choose_address(contacts=(), saved=(), before="", **changes) -> str:
     return str(make_endpoint(found, 0).ip)
 
 
-@pytest.mark.guards("C-67")
+@pytest.mark.covers("C-67")
 @pytest.mark.parametrize(
     ("contacts", "saved", "expected"),
     [
@@ -93,7 +93,7 @@ def test_a_restarted_node_keeps_the_address_that_the_members_know():
     assert choose_address(["192.168.1.1"], before="172.17.0.1") == GUESS
 
 
-@pytest.mark.guards("C-96")
+@pytest.mark.covers("C-96")
 def test_a_node_keeps_the_address_of_the_go_wesher_before_it():
     """The members know the node by the address that the Go wesher has guessed, whichever address leads to them."""
     members = (SavedNode("n0", "10.1.0.1", None),)

@@ -220,7 +220,7 @@ def test_a_slow_handler_is_cancelled(tmp_path, monkeypatch):
     serve(tmp_path, scenario, slow=slow)
 
 
-@pytest.mark.guards("T-57")
+@pytest.mark.covers("T-57")
 @pytest.mark.parametrize("sent", [b"", b"GET /sta", request(path="/long")], ids=["silent", "slow", "never reads"])
 def test_clients_that_keep_their_connections_do_not_keep_others_out(tmp_path, sent, monkeypatch):
     """A stranger can open any number of connections to `--metrics`. The one that has waited longest is closed."""

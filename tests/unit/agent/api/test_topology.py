@@ -90,7 +90,7 @@ def test_a_node_without_other_members_sends_no_queries():
     assert run_query(make_node_with_members())[0] == {}
 
 
-@pytest.mark.guards("T-42")
+@pytest.mark.covers("T-42")
 def test_members_that_do_not_answer_cannot_delay_the_result_for_long(short_timeout):
     """The result shows which members have answered. Some were not asked because of the slow ones."""
     silent = [endpoint(number) for number in range(2, 2 + MAX_CONCURRENT_QUERIES)]
@@ -202,7 +202,7 @@ def test_handshakes_are_reported_as_ages(monkeypatch):
     assert with_helper(run, b=2000)[1] == Handshake("b", 0)
 
 
-@pytest.mark.guards("T-41")
+@pytest.mark.covers("T-41")
 def test_the_helper_is_asked_at_most_once_a_second(monkeypatch):
     """It does not matter how many members want the handshakes."""
     now = [100.0]

@@ -82,7 +82,7 @@ def test_a_member_that_leaves_after_its_answer_keeps_its_row():
     assert len(found["observers"]) == 2
 
 
-@pytest.mark.guards("T-42")
+@pytest.mark.covers("T-42")
 def test_the_number_of_names_that_only_others_know_is_limited():
     """An attacker can invent thousands of them."""
     entries = tuple(entry(f"x{number:04}") for number in range(MAX_UNKNOWN_NAMES + 2))

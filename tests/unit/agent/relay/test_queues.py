@@ -127,7 +127,7 @@ def test_a_cached_flow_skips_the_rules_and_is_counted(mesh: Relay) -> None:
     assert (mesh.relay.queues.packets, mesh.relay.queues.bytes) == (2, 1392 + 32)
 
 
-@pytest.mark.guards("T-78")
+@pytest.mark.covers("T-78")
 def test_a_packet_that_only_resembles_a_cached_flow_is_not_forwarded(mesh: Relay) -> None:
     assert mesh.forward(mesh.to_b, mesh.a, ETHERNET) == []
     assert mesh.forward(mesh.to_b, mesh.a._replace(port=1234)) == []

@@ -184,7 +184,7 @@ def test_a_worse_address_is_tried_only_after_a_missed_ping_and_left_when_the_bet
     assert node.locate(find_member(node, "b")) == endpoint(2)
 
 
-@pytest.mark.guards("T-74")
+@pytest.mark.covers("T-74")
 def test_a_neighbour_does_not_get_the_gossip_for_another_member() -> None:
     """It announces the public address of a member that has answered there before."""
     node = make_node_with("b")

@@ -64,7 +64,7 @@ def test_the_request_is_a_view_query() -> None:
     assert take_stream_actions(node) == [(opened, make_view_query(request))]
 
 
-@pytest.mark.guards("T-79")
+@pytest.mark.covers("T-79")
 def test_one_address_does_not_use_up_the_answers_for_others() -> None:
     """A stranger can repeat a recorded request, and leave each connection without an answer."""
     node = make_node_with("b")

@@ -122,7 +122,7 @@ def test_missing_answers_are_recorded_for_a_limited_number_of_names():
     assert [admission.get_max_probes(name) == MAX_PROBED_NEWCOMERS for name in "abcd"] == [True, False, False, False]
 
 
-@pytest.mark.guards("T-47")
+@pytest.mark.covers("T-47")
 def test_members_at_one_address_can_keep_only_one_place():
     """An attacker with the key can answer for any number of names at its own address."""
     node = make_node("a", endpoint(1), config=replace(WITHOUT_DEATHS, max_members=5))

@@ -68,7 +68,7 @@ def read_packet(plain: bytes, receiver: Keys) -> tuple[object, ...]:
 
 
 @pytest.mark.full
-@pytest.mark.guards("T-62")
+@pytest.mark.covers("T-62")
 @pytest.mark.parametrize("is_waiting", [False, True])
 @pytest.mark.parametrize("move", range(attack.MOVES))
 def test_no_message_in_any_disguise_changes_a_node(is_waiting, move):

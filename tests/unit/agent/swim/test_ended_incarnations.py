@@ -82,7 +82,7 @@ def test_two_halves_that_have_forgotten_each_other_are_joined_by_one_push_pull()
     network.until(lambda: all_count_live(hosts, 8), within=3 * LAN.push_pull_interval)
 
 
-@pytest.mark.guards("T-54")
+@pytest.mark.covers("T-54")
 def test_a_flood_of_recordings_causes_only_one_reply_a_second():
     """Otherwise an attacker could use the replies to flood the member's old address."""
     node = make_node_that_forgot_b("b")

@@ -246,7 +246,7 @@ def test_the_round_trip_of_a_forgotten_member_is_removed():
     assert node.round_trips == {}
 
 
-@pytest.mark.guards("T-40")
+@pytest.mark.covers("T-40")
 def test_a_live_member_is_not_forgotten():
     """The forget message is not passed on either."""
     node = make_node_with("b")
@@ -307,7 +307,7 @@ def test_a_forgotten_live_member_is_informed_and_comes_back_with_a_higher_incarn
     assert find_member(node, "b").state is NodeState.DEAD
 
 
-@pytest.mark.guards("T-54")
+@pytest.mark.covers("T-54")
 def test_a_recorded_announcement_does_not_bring_a_forgotten_member_back():
     """This also holds when the forget message has expired."""
     node = make_node_with("b", "c")
@@ -331,7 +331,7 @@ def test_a_suspect_member_that_was_forgotten_at_its_death_stays_forgotten():
     assert node.drain_events() == []
 
 
-@pytest.mark.guards("T-40")
+@pytest.mark.covers("T-40")
 def test_a_node_refutes_its_own_forget_message_with_a_higher_incarnation():
     """The message is about the node itself. Other nodes that have applied the message accept the node again."""
     node = make_node_with("b", incarnation=5)
@@ -360,7 +360,7 @@ def test_an_operators_forget_message_applies_to_all_incarnations_until_now():
     assert take_broadcasts(other) == [encode(make_user_message(ForgetMessage("b", TODAY + 9)))]
 
 
-@pytest.mark.guards("T-46")
+@pytest.mark.covers("T-46")
 @pytest.mark.parametrize(
     "payload", [b"wesher", b"wesher\x01", encode_extensions([FORGET_B]) + b"x", encode_extensions([FORGET_B, FORGET_B])]
 )

@@ -272,7 +272,7 @@ def test_a_hidden_node_asks_for_the_members_soon_after_its_join_and_then_ever_mo
     assert waits == pytest.approx([1 / 16, 1 / 8, 1 / 4, 1 / 2, 1, 1, 1])
 
 
-@pytest.mark.guards("T-79")
+@pytest.mark.covers("T-79")
 def test_a_stranger_does_not_use_up_the_answers_for_a_hidden_member() -> None:
     """This node has started again, so the member must learn its new public key. An answer may get lost, so the member
     can get another one with the next ping."""

@@ -197,7 +197,7 @@ def test_all_members_accept_a_member_that_leaves_and_starts_elsewhere(profile):
         assert host.events(NameConflictDetected) == []
 
 
-@pytest.mark.guards("T-38")
+@pytest.mark.covers("T-38")
 def test_an_attacker_gets_no_name_with_a_forged_leave():
     """The attacker has the key, and announces n4 at its own address. But n4 answers the probes of all members."""
     network = VirtualNetwork(31)
@@ -371,7 +371,7 @@ def test_all_members_accept_a_member_that_crashes_and_starts_elsewhere(profile, 
     assert all(host.state_of("n6") is NodeState.ALIVE for host in known)
 
 
-@pytest.mark.guards("T-38", "C-06")
+@pytest.mark.covers("T-38", "C-06")
 def test_an_attacker_gets_no_name_with_a_forged_death():
     """The attacker has the key, and announces n4 at its own address. But n4 answers the probes of all members."""
     network = VirtualNetwork(33)

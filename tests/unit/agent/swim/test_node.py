@@ -104,7 +104,7 @@ def get_gossip_recipients(node: Node, now: float) -> set[Endpoint]:
     return {to for to, messages in take_packets(node) if not any(isinstance(m, (Ping, IndirectPing)) for m in messages)}
 
 
-@pytest.mark.guards("C-11")
+@pytest.mark.covers("C-11")
 def test_dead_and_left_members_still_get_messages_for_a_while():
     """If they are alive, they can refute their death."""
     node = make_node_with("b", "c", "d", config=replace(LAN, gossip_nodes=9, probe_interval=1e6), has_go_members=False)

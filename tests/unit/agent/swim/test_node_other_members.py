@@ -199,7 +199,7 @@ def test_a_suspicion_and_its_refutation_are_both_reported():
     assert not any(isinstance(event, MemberGone) for event in node.drain_events())
 
 
-@pytest.mark.guards("C-97")
+@pytest.mark.covers("C-97")
 @pytest.mark.parametrize(("meta", "is_informed"), [(b"", False), (HIDDEN, True)])
 def test_a_hidden_member_learns_of_a_suspicion_at_once(meta, is_informed):
     """Older members do not reach it, and suspect it again and again. Gossip could be too slow for the refutation."""

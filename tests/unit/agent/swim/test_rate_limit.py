@@ -81,7 +81,7 @@ def ask(node: Node, number: int, request: PushPull, now: float = START) -> None:
     node.receive_stream(StreamData(number, stream(request)), now)
 
 
-@pytest.mark.guards("T-56")
+@pytest.mark.covers("T-56")
 @pytest.mark.parametrize(
     "request_",
     [PushPull(True, ()), PushPull(False, ()), make_view_query(HANDSHAKE_REQUEST)],
@@ -132,7 +132,7 @@ def test_a_refusal_by_the_rate_limit_is_not_mistaken_for_a_wrong_key():
     assert not event.is_unreadable
 
 
-@pytest.mark.guards("T-56")
+@pytest.mark.covers("T-56")
 def test_the_answer_to_a_push_pull_is_encoded_once_until_the_table_changes():
     """To encode all members again for each request would cost much time."""
     node = make_node_with("b", "c")
@@ -181,7 +181,7 @@ def test_received_bytes_count_only_on_streams_that_other_nodes_opened():
 
 
 @pytest.mark.full
-@pytest.mark.guards("T-56")
+@pytest.mark.covers("T-56")
 def test_a_hundred_nodes_behind_one_address_join_at_once():
     """After a power cut, they may all join through the same member, which sees only one source address."""
     network = VirtualNetwork(50)

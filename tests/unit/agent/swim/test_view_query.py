@@ -217,7 +217,7 @@ def test_a_stream_that_waits_for_its_answer_accepts_no_second_request():
     assert take_stream_actions(node) == []
 
 
-@pytest.mark.guards("T-41")
+@pytest.mark.covers("T-41")
 def test_a_stream_without_a_request_gets_no_handshakes():
     """Only a node with the cluster key can send a valid request."""
     node = make_node_with("b")
@@ -260,7 +260,7 @@ def test_the_entries_of_a_view_query_are_merged():
     assert find_member(node, "c") is not None
 
 
-@pytest.mark.guards("T-41")
+@pytest.mark.covers("T-41")
 @pytest.mark.parametrize("message", [HandshakeRequest(), HandshakeReport(B_AND_C), TunnelRequest("b"), TunnelReport()])
 def test_handshake_messages_in_datagrams_are_ignored(message):
     """The source address of a datagram can be forged. So the node sends nothing to it."""

@@ -18,7 +18,7 @@ from wesher.common.wire.messages import IndirectPing
 from wesher.warden.protocol import Peer
 
 
-@pytest.mark.guards("C-95")
+@pytest.mark.covers("C-95")
 def test_only_go_members_with_a_tunnel_are_asked_however_many_changes_come(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of them gets the same few requests after a hundred changes as after one. So nobody can cause a flood."""
     session, node = make_session(), make_node_with()
@@ -48,7 +48,7 @@ def test_only_go_members_with_a_tunnel_are_asked_however_many_changes_come(monke
     assert {(message.target, message.port) for _, message in requests} == {(session.address.packed, 9)}
 
 
-@pytest.mark.guards("C-95")
+@pytest.mark.covers("C-95")
 def test_a_hidden_node_resets_only_the_go_peers_that_do_not_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     """It asks for no ping, which the Go member would have nowhere to send."""
     session, node, peers = make_session(), make_node_with(), {}

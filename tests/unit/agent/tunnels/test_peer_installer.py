@@ -130,7 +130,7 @@ async def test_two_peers_can_exchange_their_addresses() -> None:
     assert [host.get_path(peer)[0] for peer in exchanged] == [A.endpoint, B.endpoint]
 
 
-@pytest.mark.guards("T-71")
+@pytest.mark.covers("T-71")
 @in_event_loop
 async def test_a_relay_is_set_before_its_clients_and_outlasts_them() -> None:
     host = await start()

@@ -140,7 +140,7 @@ async def test_the_helper_hears_of_each_change_and_of_nothing_else(etc_hosts: bo
         assert peers.problems == []
 
 
-@pytest.mark.guards("T-75")
+@pytest.mark.covers("T-75")
 @in_virtual_time
 async def test_the_relay_serves_public_and_hidden_peers_but_no_address_without_a_tunnel() -> None:
     """A member can choose a name whose overlay address belongs to a machine in this host's network."""

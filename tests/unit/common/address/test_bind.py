@@ -74,7 +74,7 @@ HOSTS = {  # name: addresses, source addresses of the default routes, announced 
 }
 
 
-@pytest.mark.guards("C-67")
+@pytest.mark.covers("C-67")
 @pytest.mark.parametrize("name", HOSTS)
 @pytest.mark.parametrize("step", [1, -1])
 def test_gossip_binds_all_addresses_and_announces_one_that_others_can_reach(name, step):
@@ -105,14 +105,14 @@ def test_a_host_without_a_usable_address_is_an_error(found, addr):
         select_bind_address(addr, None, found)
 
 
-@pytest.mark.guards("C-68")
+@pytest.mark.covers("C-68")
 @pytest.mark.parametrize("addr", [PRIVATE, PUBLIC, "127.0.0.1", "2001:db8::1", "fd00::1"])
 def test_a_given_address_is_bound_and_announced_unchanged(addr):
     """It has four bytes for IPv4 and sixteen for IPv6. The other addresses of the host do not matter."""
     assert choose(host("eth0 10.0.0.1/24"), addr=addr) == (addr, ip_address(addr).packed)
 
 
-@pytest.mark.guards("C-36")
+@pytest.mark.covers("C-36")
 @pytest.mark.parametrize(
     ("iface", "addr"),
     [
@@ -138,7 +138,7 @@ def test_a_given_interface_without_an_address_is_an_error(found):
         select_bind_address(None, "eth0", found)
 
 
-@pytest.mark.guards("C-68")
+@pytest.mark.covers("C-68")
 @pytest.mark.parametrize(
     ("addr", "encoded"),
     [

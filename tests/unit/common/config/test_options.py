@@ -39,7 +39,7 @@ OFFICE, HOME, CLUSTER = map(ip_network, ("192.168.7.0/24", "192.168.1.20/32", "f
 OWNED = "--owner", Owner().option
 
 
-@pytest.mark.guards("C-42")
+@pytest.mark.covers("C-42")
 @pytest.mark.parametrize(
     ("name", "text", "value"),
     [
@@ -167,13 +167,13 @@ def test_the_defaults_are_those_of_the_original() -> None:
     assert replace(DEFAULTS, extra_suffix="mesh") == parse_arguments(["--node-name=node-a"], {}).pinned
 
 
-@pytest.mark.guards("C-62")
+@pytest.mark.covers("C-62")
 def test_without_a_node_name_the_host_name_is_used() -> None:
     """The original does the same."""
     assert socket.gethostname() == parse_arguments([], {}).pinned.node_name
 
 
-@pytest.mark.guards("C-62")
+@pytest.mark.covers("C-62")
 def test_a_host_name_that_cannot_name_a_node_is_an_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -109,7 +109,7 @@ def with_extension(extension: bytes) -> bytes:
     return before + encode_length(body) + body
 
 
-@pytest.mark.guards("C-84")
+@pytest.mark.covers("C-84")
 @pytest.mark.parametrize("name", SHARED_VECTORS)
 def test_without_a_claim_the_bytes_are_the_same_as_in_go(name: str) -> None:
     """This holds for both forms and both address families."""
@@ -322,7 +322,7 @@ def test_a_mapped_address_is_the_ipv4_address(data: bytes) -> None:
     assert decode(data).overlay_addr == IPv4Address("10.1.2.3")
 
 
-@pytest.mark.guards("C-82")
+@pytest.mark.covers("C-82")
 @pytest.mark.parametrize("mask", [b"\0" * 4, b"\xff", b"\xff" * 16, b"\x0f\xf0\x0f\xf0"])
 def test_the_mask_is_ignored(mask: bytes) -> None:
     """Version 0.2.6 adds a route for the whole net, so a member with the mask /0 gets all traffic there. Here it gets

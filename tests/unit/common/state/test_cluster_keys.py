@@ -127,7 +127,7 @@ def test_a_younger_key_that_is_not_used_does_not_encrypt():
     assert get_roles(keys)[THIRD] is KeyRole.PENDING
 
 
-@pytest.mark.guards("T-43")
+@pytest.mark.covers("T-43")
 @pytest.mark.parametrize(("ahead", "is_accepted"), [(MAX_CLOCK_SKEW_S, True), (MAX_CLOCK_SKEW_S + 1, False)])
 def test_an_epoch_that_is_too_far_in_the_future_is_ignored(ahead, is_accepted):
     """Otherwise no operator could make a key with a higher epoch."""
@@ -135,7 +135,7 @@ def test_an_epoch_that_is_too_far_in_the_future_is_ignored(ahead, is_accepted):
     assert (merge_record(keys, record(SECOND, NOW + ahead, USED), NOW) is not keys) is is_accepted
 
 
-@pytest.mark.guards("T-43")
+@pytest.mark.covers("T-43")
 @pytest.mark.parametrize(
     ("sent", "kept"),
     [
@@ -203,7 +203,7 @@ def test_in_a_full_ring_a_used_key_replaces_an_unused_key():
     assert set(merge_record(keys, record(FIFTH, NOW + 3, USED), NOW + 9).raw_keys) == {*crowded().raw_keys, FIFTH}
 
 
-@pytest.mark.guards("T-44")
+@pytest.mark.covers("T-44")
 def test_old_keys_leave_a_place_for_a_new_key():
     """Otherwise a member could invent old keys, and operators could not change the key any more."""
     assert merge_record(crowded(), record(FIFTH, 99, USED), NOW) is not None
@@ -217,7 +217,7 @@ def test_old_keys_do_not_replace_the_key_that_an_operator_installs():
     assert merge_record(keys, record(FIFTH, 99, USED), NOW) is keys
 
 
-@pytest.mark.guards("T-44")
+@pytest.mark.covers("T-44")
 @pytest.mark.parametrize("phase", [INSTALLED, USED])
 def test_in_a_ring_full_of_used_keys_a_new_key_replaces_the_last_that_came(phase):
     """So each node takes the next key of an operator, and the highest key of the members. The oldest keys stay."""
@@ -438,7 +438,7 @@ def test_a_new_key_is_higher_than_all_held_keys():
     assert keys.pending_key.epoch == NOW + 1
 
 
-@pytest.mark.guards("T-44")
+@pytest.mark.covers("T-44")
 def test_an_operator_can_always_install_a_new_key():
     """In a full ring, the key that came last is removed for it. The primary key stays."""
     keys = merge_record(full(), record(FOURTH, NOW + 2, USED), NOW + 2)
@@ -533,7 +533,7 @@ def test_the_order_of_the_records_does_not_matter(records, rng):
     assert results[0] == results[1] == results[2]
 
 
-@pytest.mark.guards("T-43")
+@pytest.mark.covers("T-43")
 @settings(max_examples=300)
 @given(st.lists(RECORDS | st.integers(0, 100), max_size=12))
 def test_no_used_key_is_dropped_before_the_shortest_grace_is_over(steps):
@@ -584,7 +584,7 @@ def test_the_highest_values_are_accepted():
     assert HeldKey(FIRST, most, USED, most, most).rank == (most, fingerprint(FIRST))
 
 
-@pytest.mark.guards("T-45")
+@pytest.mark.covers("T-45")
 def test_a_repr_never_shows_a_key():
     """A repr may get into a log."""
     keys = rotated()

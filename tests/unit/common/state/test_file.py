@@ -410,7 +410,7 @@ def test_a_file_with_content_that_would_be_lost_is_copied_once(path, former):
     assert sorted(os.listdir(path.parent)) == [path.name, f"{path.name}.old-1"]
 
 
-@pytest.mark.guards("T-35")
+@pytest.mark.covers("T-35")
 @pytest.mark.parametrize("size", [MAX_STATE_FILE_BYTES + 1, 1 << 40])
 def test_a_file_that_is_too_large_for_a_state_is_neither_copied_nor_overwritten(path, size):
     """A sparse file can have a size of one TiB. Its copy would fill the disk."""

@@ -45,7 +45,7 @@ def make_stream(plain: bytes) -> bytes:
 
 
 @pytest.mark.full
-@pytest.mark.guards("T-52")
+@pytest.mark.covers("T-52")
 @pytest.mark.parametrize("bomb", PACKETS)
 def test_a_datagram_stays_within_its_limits_for_memory_and_work(bomb):
     """The work depends on the number of bytes and parts. Decompressed bytes count too."""
@@ -57,7 +57,7 @@ def test_a_datagram_stays_within_its_limits_for_memory_and_work(bomb):
 
 
 @pytest.mark.full
-@pytest.mark.guards("T-52")
+@pytest.mark.covers("T-52")
 @pytest.mark.parametrize("bomb", STREAMS)
 def test_a_stream_stays_within_its_limits_for_memory_and_work(bomb):
     """The memory depends on the limit of the reader. The work depends on the number of bytes and entries."""

@@ -119,7 +119,7 @@ def test_encoded_extension_messages_can_be_decoded(messages):
     assert decode_extensions(data) == tuple(messages)
 
 
-@pytest.mark.guards("T-46")
+@pytest.mark.covers("T-46")
 @given(st.binary(max_size=400) | st.binary(max_size=400).map(lambda rest: b"wesher\x01" + rest))
 def test_an_extension_message_has_only_one_valid_encoding(data):
     """So an attacker cannot hide other data in it."""
@@ -304,7 +304,7 @@ def test_a_user_state_can_have_the_highest_number_of_extension_messages():
     assert get_error_code(encode_extensions([*messages, ForgetMessage("n", 1)])) == "too_many"
 
 
-@pytest.mark.guards("T-45")
+@pytest.mark.covers("T-45")
 def test_a_key_is_never_shown():
     """A `repr` can end up in a log."""
     assert "kkkk" not in repr(KeyRecord(b"k" * 32, 1, 60, KeyPhase.USED))

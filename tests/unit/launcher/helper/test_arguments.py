@@ -78,7 +78,7 @@ def test_the_helper_has_these_defaults() -> None:
     assert HelperArguments(pinned=found.pinned, **expected) == found
 
 
-@pytest.mark.guards("C-47")
+@pytest.mark.covers("C-47")
 @pytest.mark.parametrize(
     ("text", "is_on"),
     [(text, True) for text in ("1", "true", "True", "t", "yes", "y", "on", "ON")]

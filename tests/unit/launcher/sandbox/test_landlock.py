@@ -22,7 +22,7 @@ def attempt(what):
 """
 
 
-@pytest.mark.guards("T-28")
+@pytest.mark.covers("T-28")
 def test_a_grant_to_read_allows_neither_writing_nor_listing(tmp_path: Path) -> None:
     """It is valid for all files below the directory."""
     (tmp_path / "deep").mkdir()
@@ -88,7 +88,7 @@ def test_a_grant_for_a_missing_path_is_ignored(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.guards("T-31")
+@pytest.mark.covers("T-31")
 @pytest.mark.needs(landlock.get_abi_version() >= 4, "landlock for TCP (Linux 6.7)")
 def test_tcp_connections_are_only_possible_to_granted_ports() -> None:
     """No port can be bound."""

@@ -160,7 +160,7 @@ def test_each_row_has_the_name_of_a_linux_system_call(name: str) -> None:
     assert [] == [call for call, number in found.items() if number == unknown and call != profiles.ANY_OTHER]
 
 
-@pytest.mark.guards("T-25")
+@pytest.mark.covers("T-25")
 @pytest.mark.parametrize("name", OURS)
 def test_no_profile_allows_a_new_program_or_another_identity(name: str) -> None:
     """The test reads the tables, so it also finds new rows."""
@@ -174,7 +174,7 @@ def test_no_profile_allows_a_new_program_or_another_identity(name: str) -> None:
     assert [] == [row.syscall for row in getattr(profiles, f"{name}_PROFILE") if row.syscall in forbidden]
 
 
-@pytest.mark.guards("T-26")
+@pytest.mark.covers("T-26")
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="numbers of another architecture to try are x86's")
 @pytest.mark.parametrize("number", [0x40000000, 0x40000000 + 39, -1, 2**31 - 1])
 def test_a_call_number_of_another_architecture_kills_the_process(number: int) -> None:
@@ -200,7 +200,7 @@ def test_all_threads_are_restricted() -> None:
     assert output.strip() == "SIGSYS"
 
 
-@pytest.mark.guards("T-31")
+@pytest.mark.covers("T-31")
 @pytest.mark.parametrize(
     ("call", "arguments"), [("sendto", "fd, b'x', 1, {}, 0, 0"), ("sendmsg", "fd, 0, {}"), ("sendmmsg", "fd, 0, 0, {}")]
 )
@@ -216,7 +216,7 @@ def test_no_connection_can_be_opened_by_sending_data(call: str, arguments: str) 
     assert "SIGSYS" == run_in_child(code.replace("{}", "socket.MSG_FASTOPEN | socket.MSG_DONTWAIT")).strip()
 
 
-@pytest.mark.guards("T-32")
+@pytest.mark.covers("T-32")
 def test_the_agent_cannot_make_a_socket_listen() -> None:
     """Without a bind, the kernel would choose a port, and landlock would not see it. But asyncio calls listen() for
     sockets that already listen, so the call must seem to succeed."""

@@ -488,8 +488,8 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         planning.find_untrusted_bridges: lambda _: {},
         # The services
         service.restart: _host.restart,
-        service.start_guard: _ignore,
-        service.start_guard_if_abandoned: _ignore,
+        service.start_supervisor: _ignore,
+        service.start_supervisor_if_abandoned: _ignore,
         reload.plan_reload: _host.plan_reload,
         service.read_messages: _ignore,
         systemd.has_systemd: lambda: False,

@@ -23,8 +23,8 @@ from wesher.common.host.release import is_in_container
 from wesher.common.host.root_calls import RootCall
 from wesher.common.wording.advice import get_setup
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.gateway.exits import read_uplinks
 from wesher.gateway.foreign_tables import IPTABLES_TABLES, ListingError, read_base_chains
+from wesher.gateway.kernel_routes import read_uplinks
 
 _FIREWALLD: Final = "/sys/fs/cgroup/system.slice/firewalld.service"
 _UFW: Final = "/etc/ufw/ufw.conf"

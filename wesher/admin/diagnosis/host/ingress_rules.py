@@ -33,9 +33,9 @@ from wesher.common.policy.grants import FromGuest
 from wesher.common.policy.policy import Policy
 from wesher.common.ranges import Ranges, intersect_ranges, subtract_ranges
 from wesher.gateway.blockers import Flow, find_blockers
-from wesher.gateway.exits import read_exits
 from wesher.gateway.foreign_tables import ListingError, read_base_chains
 from wesher.gateway.guests import read_port
+from wesher.gateway.kernel_routes import read_out_interfaces
 from wesher.gateway.state import read_plan
 
 
@@ -89,12 +89,12 @@ def _list_guest_flows(policy: Policy, interface: str) -> list[Flow]:
 
     flows = []
     accepted_nets = [route.network for route in policy.accepted]
-    for subnet, exits in read_exits(subnets, [interface, GUESTS_INTERFACE]).items():
-        if not exits:  # no interface leads to the subnet
+    for subnet, out_interfaces in read_out_interfaces(subnets, [interface, GUESTS_INTERFACE]).items():
+        if not out_interfaces:  # no interface leads to the subnet
             continue
-        exit_interfaces = frozenset(way_out.interface for way_out in exits)
+        link_names = frozenset(link.name for link in out_interfaces)
         guest_nets = select_guest_nets(accepted_nets, policy.restrict_to(subnet).select_admitted(policy.guests))
-        flows += [Flow(interface, guest_net, subnet, exit_interfaces) for guest_net in guest_nets]
+        flows += [Flow(interface, guest_net, subnet, link_names) for guest_net in guest_nets]
     return flows
 
 

@@ -38,11 +38,11 @@ class Connection:
     source_net: Network
     target: Endpoint
 
-    def make_first_packet(self, exits: frozenset[str] = frozenset()) -> Packet:
-        """Return the packet that opens the connection. If it is forwarded, it leaves by the interfaces `exits`."""
+    def make_first_packet(self, out_interfaces: frozenset[str] = frozenset()) -> Packet:
+        """Return the packet that opens the connection. If it is forwarded, it leaves by `out_interfaces`."""
         return Packet(
             arrives_by=frozenset([self.interface]),
-            leaves_by=exits,
+            leaves_by=out_interfaces,
             source=ip_network(self.source),
             destination=ip_network(self.target.ip),
             state="new",
@@ -50,10 +50,10 @@ class Connection:
             ports=((self.target.port, self.target.port),),
         )
 
-    def make_reply(self, exits: frozenset[str] = frozenset()) -> Packet:
-        """Return the reply to `make_first_packet(exits)`."""
+    def make_reply(self, out_interfaces: frozenset[str] = frozenset()) -> Packet:
+        """Return the reply to `make_first_packet(out_interfaces)`."""
         return Packet(
-            arrives_by=exits,
+            arrives_by=out_interfaces,
             leaves_by=frozenset([self.interface]),
             source=ip_network(self.target.ip),
             destination=ip_network(self.source),
@@ -113,18 +113,18 @@ def _explain_input_drop(base: BaseChain, connection: Connection, overlay_net: Ne
 def _examine_forwarding(connection: Connection) -> Finding:
     """Return the step for a connection that this host forwards to another."""
     address = connection.target.ip
-    exit_interface = find_route_interface(address)
-    if not exit_interface:
+    out_interface = find_route_interface(address)
+    if not out_interface:
         return unknown(f"not tested because there is no route to {address}")
 
-    exits = frozenset([exit_interface])
-    flow = Flow(connection.interface, connection.source_net, ip_network(address), exits)
+    out_interfaces = frozenset([out_interface])
+    flow = Flow(connection.interface, connection.source_net, ip_network(address), out_interfaces)
     blocker = next(find_blockers([flow]), None)
     if blocker is not None:
         return broken(Fault.FORWARDING_DROPPED(address=address, open_ingress=blocker.warning))
 
-    packet = connection.make_first_packet(exits)
-    reply = connection.make_reply(exits)
+    packet = connection.make_first_packet(out_interfaces)
+    reply = connection.make_reply(out_interfaces)
     passages = []  # each chain, paired with each packet that passes through it
     for base in read_base_chains(address.version, ["forward"]):
         passages += [(base, packet), (base, reply)]

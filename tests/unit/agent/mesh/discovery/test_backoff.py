@@ -21,7 +21,7 @@ from wesher.agent.mesh.discovery.backoff import (
 )
 
 
-@pytest.mark.guards("C-73")
+@pytest.mark.covers("C-73")
 @given(st.integers(0, 2**32))
 def test_each_delay_is_near_its_step_and_below_twenty_seconds(seed):
     """The steps grow by half, up to 12 s. A delay is between half and one and a half of its step."""

@@ -131,7 +131,7 @@ def test_no_member_is_forgotten_because_the_clock_is_set():
     assert "a" not in seen(remembered)
 
 
-@pytest.mark.guards("T-48")
+@pytest.mark.covers("T-48")
 def test_in_a_full_list_the_first_members_stay():
     """A flood of invented members takes no place from them, neither in a run nor from the state file."""
     remembered = remembering(SavedNode("z", "192.0.2.1", None), most=3)

@@ -147,7 +147,7 @@ def test_a_statement_counts_only_with_an_owners_signature_for_this_mesh(make):
     assert start().merge([make(SECOND)])
 
 
-@pytest.mark.guards("T-63")
+@pytest.mark.covers("T-63")
 def test_a_flood_of_wrong_signatures_costs_only_a_hundred_checks():
     ownership, revocation = start(), OWNER.revoke(A.public_key)
     flood = [STRANGER.revoke(number.to_bytes(32)) for number in range(150)]

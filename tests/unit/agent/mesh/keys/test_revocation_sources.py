@@ -188,7 +188,7 @@ def test_a_removed_source_is_not_visited():
     assert sources.take_next() == sources.take_next() == [make_source(2).endpoint]
 
 
-@pytest.mark.guards("T-69")
+@pytest.mark.covers("T-69")
 @pytest.mark.parametrize("lie", ["none", "it has left", "it has moved", "all streams are busy"])
 def test_a_visit_brings_the_revocation_whatever_the_thief_has_said(lie):
     network = Network()

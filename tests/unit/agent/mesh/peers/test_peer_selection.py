@@ -486,7 +486,7 @@ def test_no_retained_peer_takes_anything_from_a_live_member(before, members, gon
 FEW = changed(POLICY, max_peers=3)
 
 
-@pytest.mark.guards("T-47")
+@pytest.mark.covers("T-47")
 @pytest.mark.parametrize("active_names", [("x", "y", "z"), ("a000", "a001", "a002"), ()], ids=["good", "flood", "none"])
 def test_if_there_are_too_many_members_the_first_ones_get_the_places(active_names):
     """Neither their names nor the active peers matter. The agent does not ask the helper for the others."""

@@ -190,7 +190,7 @@ def test_the_number_of_relayed_pings_is_limited():
     request_relay(node, make_indirect_ping(), START + 1)
 
 
-@pytest.mark.guards("T-56", "C-94")
+@pytest.mark.covers("T-56", "C-94")
 @pytest.mark.parametrize("answer", [Ack, Nack])
 def test_replayed_pings_use_up_no_broadcasts(answer):
     """A stranger has recorded a ping and a request to relay one. Each answer, and each relayed ping, has only one

@@ -66,7 +66,7 @@ def test_a_suspect_watcher_is_replaced() -> None:
     assert {node.schedule.find_watcher(f"hidden{number}").name for number in range(4)} == {"public0"}
 
 
-@pytest.mark.guards("C-98")
+@pytest.mark.covers("C-98")
 def test_a_hidden_node_probes_the_only_server_once_in_each_round_and_its_like_rarely() -> None:
     probed = Scheduled("hidden0", public=1, hidden=3).take_turns(3 * 2 * RESTING_ROUNDS)
     assert probed.pop("public0") in range(2 * RESTING_ROUNDS - 1, 2 * RESTING_ROUNDS + 2)

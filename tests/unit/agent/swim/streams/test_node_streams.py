@@ -447,7 +447,7 @@ def test_a_join_sends_all_members_and_merges_the_answer():
 ME = endpoint(1)
 
 
-@pytest.mark.guards("C-64")
+@pytest.mark.covers("C-64")
 @pytest.mark.parametrize(
     ("name", "at", "state", "is_reported"),
     [

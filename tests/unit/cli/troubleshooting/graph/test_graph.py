@@ -347,7 +347,7 @@ def test_a_quoted_string_is_one_token(text):
 # --- data from members
 
 
-@pytest.mark.guards("T-42")
+@pytest.mark.covers("T-42")
 @pytest.mark.parametrize("format_graph", FORMATTERS)
 def test_the_name_of_a_member_cannot_add_anything_else_to_the_output(format_graph):
     """It can add no control characters and no line, and its length is limited."""

@@ -27,10 +27,10 @@ _SHORTEST_PREFIX_BITS: Final = 8
 _LINK_DOWN: Final = 0x10  # RTNH_F_LINKDOWN
 
 
-class Exit(NamedTuple):
+class OutInterface(NamedTuple):
     """The outgoing interface of a route."""
 
-    interface: str
+    name: str
     has_carrier: bool = True
 
 
@@ -38,10 +38,10 @@ class KernelRoute(NamedTuple):
     """A route, or one next hop of a multipath route."""
 
     destination: Network
-    exit: Exit
+    out_interface: OutInterface
 
 
-Exits = Mapping[Network, Collection[Exit]]
+OutInterfaces = Mapping[Network, Collection[OutInterface]]
 
 
 def is_catch_all(destination: Network) -> bool:
@@ -49,8 +49,8 @@ def is_catch_all(destination: Network) -> bool:
     return destination.prefixlen < _SHORTEST_PREFIX_BITS
 
 
-def choose_exits(subnet: Network, routes: Iterable[KernelRoute]) -> set[Exit]:
-    """Return the exits of the most specific route that covers `subnet`, and of all routes to parts of it."""
+def choose_out_interfaces(subnet: Network, routes: Iterable[KernelRoute]) -> set[OutInterface]:
+    """Return the interfaces of the most specific route that covers `subnet`, and of all routes to parts of it."""
     overlapping_routes = [
         route for route in routes if route.destination.overlaps(subnet) and not is_catch_all(route.destination)
     ]
@@ -58,11 +58,13 @@ def choose_exits(subnet: Network, routes: Iterable[KernelRoute]) -> set[Exit]:
     for route in overlapping_routes:
         if route.destination.prefixlen <= subnet.prefixlen:
             longest_covering_prefix = max(longest_covering_prefix, route.destination.prefixlen)
-    return {route.exit for route in overlapping_routes if route.destination.prefixlen >= longest_covering_prefix}
+    return {
+        route.out_interface for route in overlapping_routes if route.destination.prefixlen >= longest_covering_prefix
+    }
 
 
-def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
-    """Return the exits of each subnet. Routes into `tunnels` are ignored."""
+def read_out_interfaces(subnets: Collection[Network], tunnels: Collection[str]) -> OutInterfaces:
+    """Return the outgoing interfaces of each subnet. Routes into `tunnels` are ignored."""
     if not subnets:
         return {}
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
@@ -72,7 +74,7 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
     routes: list[KernelRoute] = []
     for hops in hops_by_route:
         routes += hops
-    return {subnet: choose_exits(subnet, routes) for subnet in subnets}
+    return {subnet: choose_out_interfaces(subnet, routes) for subnet in subnets}
 
 
 def find_route(address: Address) -> KernelRoute | None:
@@ -105,7 +107,7 @@ def _parse_route(subnets: Collection[Network], interfaces: Mapping[int, str], bo
     indexes, _ = dumps.next_hops(route_attributes)
     names = [interfaces[index] for index in indexes if index in interfaces]
     has_carrier = not flags & _LINK_DOWN
-    return [KernelRoute(destination, Exit(name, has_carrier=has_carrier)) for name in names]
+    return [KernelRoute(destination, OutInterface(name, has_carrier=has_carrier)) for name in names]
 
 
 def read_other_addresses(tunnels: Collection[str]) -> set[Address]:

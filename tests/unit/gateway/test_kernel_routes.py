@@ -6,7 +6,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from wesher.gateway.exits import Exit, KernelRoute, choose_exits
+from wesher.gateway.kernel_routes import KernelRoute, OutInterface, choose_out_interfaces
 
 
 @pytest.mark.parametrize(
@@ -22,5 +22,7 @@ from wesher.gateway.exits import Exit, KernelRoute, choose_exits
     ],
 )
 def test_a_subnet_is_where_its_routes_lead_except_default_routes(subnet: str, routes: str, expected: str) -> None:
-    table = [KernelRoute(ip_network(net), Exit(name)) for net, name in (one.split("=") for one in routes.split())]
-    assert choose_exits(ip_network(subnet), table) == set(map(Exit, expected.split()))
+    table = [
+        KernelRoute(ip_network(net), OutInterface(name)) for net, name in (one.split("=") for one in routes.split())
+    ]
+    assert choose_out_interfaces(ip_network(subnet), table) == set(map(OutInterface, expected.split()))
