@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab import Lab, Node, until
-from tests.lab.installation import find_python
+from tests.lab.installation import without_system_call
 from tests.lab.lab import wesher_command
 from tests.lab.layouts import Layout, Running
 from tests.lab.mesh import KEY_FILE, USERS, managed_names, start, states, status
@@ -15,16 +15,6 @@ from tests.lab.processes import find_helper
 from wesher.launcher.sandbox import landlock
 
 pytestmark = pytest.mark.root
-
-WITHOUT_LANDLOCK = """
-import errno, os, sys, pyseccomp
-filters = pyseccomp.SyscallFilter(pyseccomp.ALLOW)
-filters.set_attr(pyseccomp.Attr.CTL_NNP, 0)
-filters.add_rule(pyseccomp.ERRNO(errno.EPERM), "landlock_create_ruleset")
-filters.load()
-os.execv(sys.argv[1], sys.argv[1:])
-"""
-"""Start a program without access to landlock, as a container engine does whose own filter does not know landlock."""
 
 
 @pytest.fixture
@@ -42,7 +32,7 @@ def filters(pid: int) -> int:
 def in_a_container(*arguments: str) -> tuple[str, ...]:
     """Return the command line of a launcher that has no access to landlock."""
     options = ("--user", USERS, "--cluster-key-file", KEY_FILE)
-    return (find_python(), "-c", WITHOUT_LANDLOCK, wesher_command(), *options, *arguments)
+    return (*without_system_call("landlock_create_ruleset"), wesher_command(), *options, *arguments)
 
 
 @pytest.mark.parametrize("layout", ["launched", "split"], indirect=True)

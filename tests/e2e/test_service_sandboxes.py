@@ -13,8 +13,8 @@ from typing import Final
 import pytest
 
 from tests.lab import Lab, Node, until
-from tests.lab.installation import patch_package
-from tests.lab.lab import Daemon
+from tests.lab.installation import patch_package, without_system_call
+from tests.lab.lab import Daemon, wesher_command
 from tests.lab.service_probe import NETLINK_NETFILTER, NETLINK_ROUTE, TRIGGER, Report, find_report, make_patch
 from wesher.admin.connections import files
 from wesher.common.service.instance import Instance
@@ -132,3 +132,38 @@ def test_a_signal_stops_the_watcher_without_a_traceback(node: Node, number: sign
     await_report(watcher)
     watcher.signal(number)
     assert (watcher.wait(10), "Traceback" in watcher.stderr_text()) == (status, False)
+
+
+_COMMANDS: Final = {
+    "recorder": ("service", "record", "wesher"),
+    "watcher": ("gateway", "--watch", "--routes", "172.20.7.0/24"),
+}
+
+
+def start_without(node: Node, call: str, service: str, mode: str | None) -> Daemon:
+    """Start a service for which this system call fails."""
+    node.inside.ip("route add 172.20.7.0/24 dev eth0")
+    variables = ["WESHER_ALLOW=web*:5432", *([f"WESHER_SANDBOX={mode}"] if mode else [])]
+    return node.start_program("env", *variables, *without_system_call(call), wesher_command(), *_COMMANDS[service])
+
+
+@pytest.mark.parametrize("service", _COMMANDS)
+@pytest.mark.parametrize(
+    ("call", "mode"),
+    [("landlock_restrict_self", None), ("landlock_add_rule", None), ("landlock_create_ruleset", "strict")],
+)
+def test_it_refuses_to_run_without_landlock(node: Node, service: str, call: str, mode: str | None) -> None:
+    process = start_without(node, call, service, mode)
+
+    assert process.wait(30) == 1
+    assert process.stderr_text().rstrip().endswith("pass --sandbox available to run without it")
+    assert "Traceback" not in process.stderr_text()
+
+
+@pytest.mark.parametrize("service", _COMMANDS)
+@pytest.mark.parametrize(("call", "mode"), [("landlock_restrict_self", "available"), ("landlock_create_ruleset", None)])
+def test_it_runs_without_landlock_wherever_its_node_does(node: Node, service: str, call: str, mode: str | None) -> None:
+    process = start_without(node, call, service, mode)
+
+    await_report(process)
+    assert "sandbox without landlock" in process.stderr_text()

@@ -44,6 +44,19 @@ def patch_package(node: Node, package: str, **additions: str) -> None:
     node.run("mount", "--bind", "-o", "ro", copy, directory)
 
 
+def without_system_call(call: str) -> tuple[str, ...]:
+    """Return a prefix for a command, for which `call` then fails, as under a container engine that doesn't know it."""
+    script = """
+import errno, os, sys, pyseccomp
+filters = pyseccomp.SyscallFilter(pyseccomp.ALLOW)
+filters.set_attr(pyseccomp.Attr.CTL_NNP, 0)
+filters.add_rule(pyseccomp.ERRNO(errno.EPERM), sys.argv[1])
+filters.load()
+os.execv(sys.argv[2], sys.argv[2:])
+"""
+    return (find_python(), "-c", script, call)
+
+
 def remove_kernel_wireguard(node: Node) -> None:
     """Leave the choice of backend to wesher, on what it takes for a kernel without WireGuard."""
     node.backend = AUTO

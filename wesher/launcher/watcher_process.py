@@ -6,14 +6,17 @@ import os
 from contextlib import suppress
 from typing import Final, NoReturn
 
+from privhelper.sandbox import NoSandbox
 from wesher.common.host.files import umask
 from wesher.common.ipc.verdicts import GATEWAY_DIR
+from wesher.common.output.messages import UserError
 from wesher.common.service.running_helper import SETTINGS_DIRECTORY
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.services import (
     LINKER_FILES,
     PROGRAM_DIRECTORIES,
     WATCHER_PROFILE,
+    choose_mode,
     exec_confined,
     limit_privileges,
 )
@@ -27,8 +30,8 @@ _NFT_FILES: Final = (
 """Where nft looks up the names of numbers, and the time zone."""
 
 
-def exec_watcher() -> NoReturn:
-    """Replace this process with the watcher. Raises OSError."""
+def exec_watcher(sandbox: str | None) -> NoReturn:
+    """Replace this process with the watcher. `sandbox` is that setting, if given. Raises UserError or OSError."""
     helpers_directory = os.path.dirname(SETTINGS_DIRECTORY)  # that of every mesh
     for directory in (GATEWAY_DIR, helpers_directory):
         with suppress(OSError), umask(0o022):  # Landlock can only grant what exists, and a helper may start later
@@ -43,4 +46,9 @@ def exec_watcher() -> NoReturn:
         write=(GATEWAY_DIR, _SYSCTLS),
     )
     limit_privileges()
-    exec_confined("wesher.gateway.watcher", WATCHER_PROFILE, grants, fds={"sysctls": sysctls}, options={}, variables={})
+    mode = choose_mode(sandbox)
+    fds = {"sysctls": sysctls}
+    try:
+        exec_confined("wesher.gateway.watcher", WATCHER_PROFILE, grants, mode=mode, fds=fds, options={}, variables={})
+    except NoSandbox as error:
+        raise UserError(f"the gateway cannot be watched: {error}") from None

@@ -7,6 +7,7 @@ import socket
 from typing import Final, NoReturn
 
 from privhelper.netlink import connect
+from privhelper.sandbox import NoSandbox
 from wesher.admin.connections import files
 from wesher.common.config.options import OPTIONS_BY_NAME
 from wesher.common.config.settings import Settings
@@ -17,7 +18,7 @@ from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
 from wesher.launcher.sandbox import services
 from wesher.launcher.sandbox.landlock import Grants
-from wesher.launcher.sandbox.prepare import enter_sandbox
+from wesher.launcher.sandbox.prepare import enter_sandbox, prepare_sandbox
 from wesher.launcher.sockets import store_socket, take_listen_fds
 from wesher.launcher.spawn import spawn
 from wesher.launcher.wireguard.link import UAPI_DIRECTORY
@@ -36,12 +37,13 @@ def exec_recorder(unit: str) -> NoReturn:
     variables = {name: text for name, text in os.environ.items() if name in (*passed, *ServiceManager.VARIABLES)}
 
     try:
+        mode = services.choose_mode(settings.parse("sandbox") if settings.get_explicit("sandbox") else None)
         services.limit_privileges()
         fds = {"counters": _take_owning_socket()}
 
         sources = find_sources(settings)
         if has_guests(settings):
-            fds["lister"] = _start_lister()
+            fds["lister"] = _start_lister(mode)
 
         grants = Grants(
             read=("/proc", *sources),
@@ -50,9 +52,15 @@ def exec_recorder(unit: str) -> NoReturn:
         )
         options = {"unit": unit, "sources": sources}
         services.exec_confined(
-            "wesher.recorder", services.RECORDER_PROFILE, grants, fds=fds, options=options, variables=variables
+            "wesher.recorder",
+            services.RECORDER_PROFILE,
+            grants,
+            mode=mode,
+            fds=fds,
+            options=options,
+            variables=variables,
         )
-    except OSError as error:
+    except (NoSandbox, OSError, ValueError) as error:
         raise UserError(f"cannot start recording connections: {error}") from None
 
 
@@ -66,12 +74,12 @@ def _take_owning_socket() -> int:
     return owner.detach()
 
 
-def _start_lister() -> int:
+def _start_lister(mode: str) -> int:
     """Start the shell that lists the guests' tunnels (guests.py), and return the connection to it."""
     grants = Grants(read=services.LINKER_FILES, execute=services.PROGRAM_DIRECTORIES, sockets=(UAPI_DIRECTORY,))
 
     def confine() -> None:
-        for warning in enter_sandbox(services.prepare_service_sandbox(services.GUESTS_LISTER_PROFILE, grants)):
+        for warning in enter_sandbox(prepare_sandbox(mode, services.GUESTS_LISTER_PROFILE, grants)):
             messages.warn(warning)
 
     ours, theirs = socket.socketpair()

@@ -40,6 +40,13 @@ from wesher.gateway.state import PLAN_FILE
 )
 @click.option("--remove", is_flag=True, help="Stop forwarding, and remove the rules.")
 @click.option("--watch", is_flag=True, help="Keep running, and restore the rules if another program removes them.")
+@click.option(
+    "--sandbox",
+    metavar="MODE",
+    type=OptionType(OPTIONS_BY_NAME["sandbox"]),
+    envvar="WESHER_SANDBOX",
+    help="How to confine --watch, as for the daemon. Default: strict if the kernel allows that, or else available.",
+)
 def gateway(
     *,
     routes: Sequence[Route] | None,
@@ -47,6 +54,7 @@ def gateway(
     interface: str | None,
     remove: bool,
     watch: bool,
+    sandbox: str | None,
 ) -> None:
     """Turns IP forwarding on, replaces the nftables table `wesher`, and reports anything else that keeps packets from
     being forwarded, such as another firewall. If there is nothing to forward, the table is removed, unless another
@@ -63,4 +71,4 @@ def gateway(
     if watch:
         from wesher.launcher.watcher_process import exec_watcher  # noqa: PLC0415 - a single run builds no sandbox
 
-        exec_watcher()
+        exec_watcher(sandbox)

@@ -27,7 +27,7 @@ class Confinement(NamedTuple):
 
     def enter(self) -> None:
         """Enter the sandbox, and let in the signals that were held back across the exec. Their handlers must be in
-        place by now."""
+        place by now. Raises NoSandbox."""
         for warning in (self.sandbox.restrict_files(), self.sandbox.restrict_calls()):
             if warning is not None:
                 messages.warn(warning)

@@ -23,9 +23,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Final, NoReturn
 
-from privhelper.sandbox import NET_ADMIN, set_capabilities
-from wesher.common.config.options import SANDBOX_AVAILABLE, SANDBOX_OFF
-from wesher.common.config.settings import Settings
+from privhelper.sandbox import NET_ADMIN, NoSandbox, set_capabilities
+from wesher.common.config.options import SANDBOX_AVAILABLE, SANDBOX_STRICT
 from wesher.common.host import users
 from wesher.common.host.addresses import SIOCGIFINDEX
 from wesher.common.host.confinement import CONFIGURATION_FD
@@ -35,7 +34,7 @@ from wesher.common.host.syscalls import make_memfd
 from wesher.common.output import messages
 from wesher.common.wording.advice import get_setup
 from wesher.launcher.sandbox.landlock import Grants
-from wesher.launcher.sandbox.prepare import PreparedSandbox, prepare_sandbox
+from wesher.launcher.sandbox.prepare import check_kernel_support, prepare_sandbox
 from wesher.launcher.sandbox.profiles import ANY_OTHER, TCGETS2, Profile, SyscallRule
 from wesher.launcher.spawn import block_signals, install_fds
 
@@ -123,14 +122,19 @@ PROGRAM_DIRECTORIES: Final = (
 LINKER_FILES: Final = ("/etc/ld.so.cache", "/etc/ld.so.preload")
 
 
-def prepare_service_sandbox(profile: Profile, grants: Grants) -> PreparedSandbox:
-    """Build a sandbox from the layers that this kernel has, unless WESHER_SANDBOX is `off`.
+def choose_mode(setting: str | None) -> str:
+    """Return the `sandbox` setting, or without one, the strictest mode that this kernel allows.
 
-    It is never strict. These services don't see the drop-in or the command line that may have relaxed the daemon's
-    sandbox, and a gateway without its watcher is less safe than one whose watcher lacks a layer.
+    If the kernel lacks a layer, a node only runs because root has relaxed its sandbox, perhaps in a drop-in or on a
+    command line that these services don't see.
     """
-    is_off = Settings(os.environ).get_explicit("sandbox") == SANDBOX_OFF
-    return prepare_sandbox(SANDBOX_OFF if is_off else SANDBOX_AVAILABLE, profile, grants)
+    if setting is not None:
+        return setting
+    try:
+        check_kernel_support(SANDBOX_STRICT)
+    except NoSandbox:
+        return SANDBOX_AVAILABLE
+    return SANDBOX_STRICT
 
 
 def limit_privileges() -> None:
@@ -146,6 +150,7 @@ def exec_confined(
     profile: Profile,
     grants: Grants,
     *,
+    mode: str,
     fds: Mapping[str, int],
     options: Mapping[str, object],
     variables: Mapping[str, str],
@@ -153,11 +158,11 @@ def exec_confined(
     """Replace this process with `python -I -m module`, which enters its sandbox (common/host/confinement.py).
 
     Of our file descriptors it only gets the standard ones and `fds`, and of the environment only the `variables`. It
-    may also read Python's modules, some of which are imported on first use. Raises OSError.
+    may also read Python's modules, some of which are imported on first use. Raises NoSandbox or OSError.
     """
     search_path = sys.path if sys.flags.safe_path else sys.path[1:]  # the first may be the working directory
     grants = replace(grants, browse=(*grants.browse, *filter(os.path.isdir, search_path)))
-    prepared = prepare_service_sandbox(profile, grants)
+    prepared = prepare_sandbox(mode, profile, grants)
     if prepared.remark is not None:
         messages.warn(prepared.remark)
 
