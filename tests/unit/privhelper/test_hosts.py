@@ -1023,3 +1023,20 @@ def test_only_a_missing_first_line_counts_as_a_removal(tmp_path: Path) -> None:
         assert not file.write(dict([A]), {"self.mesh": B[0]})
         path.write_bytes(b"")
         assert file.write(dict([A]), {"self.mesh": B[0]})
+
+
+def test_root_removes_names_that_more_than_half_of_the_largest_file_follows() -> None:
+    blocklist = b"0.0.0.0 ads.example.com\n" * (MAX_FILE // 40)
+    with hosts_file(LINES[0] + blocklist) as (path, file):
+        file.remove()
+
+        assert b"node-a" not in path.read_bytes()
+        assert path.read_bytes().endswith(blocklist)
+
+
+def test_root_does_not_claim_to_have_removed_names_from_a_file_that_was_replaced() -> None:
+    """A container's bind mount still shows the old file."""
+    with hosts_file(LINES[0]) as (path, file):
+        path.unlink()
+        with pytest.raises(OSError, match="the hosts file was replaced"):
+            file.remove()

@@ -8,13 +8,14 @@ lines stay as comments.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import signal
 import time
 from typing import Final
 
-from privhelper.hosts import HostsFile
+from privhelper.hosts import MAX_FILE, HostsFile
 
 LEASE_TIMEOUT_S: Final = 0.5
 """A resolver has the file open for less than a millisecond."""
@@ -25,6 +26,8 @@ class RetiredLines(HostsFile):
 
     def remove(self) -> None:
         """Disable all the lines, and cut them out if that is safe. Raises OSError."""
+        if os.fstat(self._fd).st_nlink == 0:  # a bind mount still shows it, but resolvers outside read its successor
+            raise OSError(errno.ESTALE, "the hosts file was replaced; remove wesher's lines from the new file")
         self.write({}, at_exit=True)
         if not self._disabled_line.search(self.read()) or not self._take_lease():
             return
@@ -36,6 +39,8 @@ class RetiredLines(HostsFile):
                 return
             start = first_line.start()
             staying_lines = self._disabled_line.sub(b"", content[start:])
+            if len(content) + len(b"\n" + self._line_end + staying_lines) > MAX_FILE:  # no room for the copy below
+                return
 
             # We may be killed, or the power may fail, so the staying lines must be in the file at all times. The
             # comments show it from `start` on, after each step.
