@@ -7,9 +7,11 @@ import subprocess
 from contextlib import closing
 from ipaddress import ip_network
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from privhelper import rtnetlink
 from privhelper.bounds import Address
 from tests.contract.machine import NamespaceMachine
 from wesher.launcher.routing import overlaps
@@ -94,3 +96,17 @@ def test_the_check_names_an_own_address_that_is_routed_elsewhere(
     ip(lan_address, fault.remedy.partition(f"ip -{lan_address.version} ")[2])
     assert is_local(lan_address)
     assert not overlaps.find_diverted_own_addresses(pinned.interface)
+
+
+def test_our_rules_stay_in_place_on_a_kernel_that_reports_no_protocol(
+    machine: NamespaceMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That is so before Linux 4.17."""
+    pinned = Pinned("self", ip_network("10.70.0.0/16"), "wg0", 51820, 1380, 9, 0, etc_hosts=False)
+    machine.start_wireguard(pinned.interface)
+    with closing(open_rtnetlink()) as routing:
+        routes = Routes(routing, pinned)
+        routes.place_rule()
+        monkeypatch.setattr("wesher.warden.routes.rt", SimpleNamespace(**vars(rtnetlink) | {"FRA_PROTOCOL": 9999}))
+
+        assert not routes.place_rule()

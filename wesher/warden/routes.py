@@ -219,11 +219,13 @@ class Routes:
         foreign_priorities = []
         other_nets = []
         for body in self._netlink.dump(rt.GET_RULE, rt.encode_route(self._pinned.overlay_net), parse=bytes):
+            if is_own_rule(body, self._pinned.interface):  # before Linux 4.17, no rule has a protocol
+                continue
             rule = attributes(body, rt.ROUTE.size)
             is_kernels_or_weshers = unpack_int(rule.get(rt.FRA_PROTOCOL, b"")) == rt.PROTOCOL_KERNEL
             if not is_kernels_or_weshers:
                 foreign_priorities.append(unpack_int(rule.get(rt.RTA_PRIORITY, b"")))
-            elif _is_overlay_rule(body) and not is_own_rule(body, self._pinned.interface):
+            elif _is_overlay_rule(body):
                 other_nets.append(rt.destination(body))
         return _Rules(_choose_rule_priority(filter(None, foreign_priorities)), other_nets)
 
