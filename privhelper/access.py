@@ -9,11 +9,12 @@ The table stays when we exit, because the kernel keeps it, or systemd its socket
 guard drops whatever comes from a tunnel.
 """
 
+import errno
 import json
 import os
 import zlib
 from collections.abc import Collection, Iterable
-from typing import Any, Final
+from typing import Final, NamedTuple
 
 from privhelper.bounds import Address, make_refusal
 from privhelper.netlink import CREATE, Change, Netlink, attribute, decode_changes, nested
@@ -46,6 +47,12 @@ def encode_table(name: str) -> bytes:
 def commit(netfilter: Netlink, changes: Iterable[Change]) -> None:
     """Make all `changes` at once, or none. Raises OSError."""
     netfilter.change_together([_BATCH_BEGIN, *changes, _BATCH_END])
+
+
+class _NewRules(NamedTuple):
+    node_sets: frozenset[str]
+    preparation: list[list[Change]]  # several transactions
+    switch: list[Change]
 
 
 class AccessTable:
@@ -81,29 +88,35 @@ class AccessTable:
     def prepare(self, checksum: int) -> None:
         """Add the sets and chains that root's new rules need, and that no rule uses yet."""
         new_rules = self._read_new_rules(checksum)
-        self.node_sets |= frozenset(new_rules["sets"].values())
-        for changes in new_rules["preparation"]:
-            commit(self._netfilter, decode_changes(changes))
+        self.node_sets |= new_rules.node_sets
+        for changes in new_rules.preparation:
+            commit(self._netfilter, changes)
 
     def switch(self, checksum: int) -> None:
         """Replace all rules at once with root's new ones, and delete the sets that only the old ones needed."""
         new_rules = self._read_new_rules(checksum)
-        commit(self._netfilter, decode_changes(new_rules["switch"]))
-        self.node_sets = frozenset(new_rules["sets"].values())
+        commit(self._netfilter, new_rules.switch)
+        self.node_sets = new_rules.node_sets
 
     def delete(self) -> None:
         """Stop filtering. Only call this once there are no tunnels."""
         commit(self._netfilter, [Change(DELETE_TABLE, self._table)])
 
-    def _read_new_rules(self, checksum: int) -> Any:
-        """Return the JSON in root's file, provided that root has finished writing it, and that it is still the text
+    def _read_new_rules(self, checksum: int) -> _NewRules:
+        """Return the rules in root's file, provided that root has finished writing it, and that it is still the text
         which the warden has read."""
         text = b""
         if self._rules_fd is not None:
             text = os.pread(self._rules_fd, os.fstat(self._rules_fd).st_size, 0)
         if not text.endswith(b"\n") or compute_checksum(text) != checksum:
             raise make_refusal("access rules that root has not written")
-        return json.loads(text)
+
+        try:
+            values = json.loads(text)
+            preparation = [decode_changes(changes) for changes in values["preparation"]]
+            return _NewRules(frozenset(values["sets"].values()), preparation, decode_changes(values["switch"]))
+        except (AttributeError, KeyError, TypeError, ValueError):
+            raise OSError(errno.EBADMSG, "their file is malformed") from None
 
     def _encode_element(self, address: Address, set_name: str) -> bytes:
         element = nested(_NFTA_LIST_ELEM, nested(_NFTA_SET_ELEM_KEY, attribute(_NFTA_DATA_VALUE, address.packed)))

@@ -80,7 +80,7 @@ class UserspaceDevice:
 
         port_text = device_fields.get(b"listen_port", b"")
         port = int(port_text) if port_text.isdigit() and len(port_text) <= 5 else 0
-        return Reading(has_key=key_hash == self._key_hash, port=port, peers=peers)
+        return Reading(has_key=key_hash == self._key_hash, port=port if port <= 0xFFFF else 0, peers=peers)
 
     def read_sections(self) -> tuple[dict[bytes, bytes], bytes]:
         """Return the device's own fields by name, and the lines about its peers."""

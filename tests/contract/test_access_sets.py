@@ -89,6 +89,19 @@ def test_a_set_of_rules_that_were_refused_does_not_keep_an_address_that_changes_
     assert [bench.arrives("web1", 80), bench.arrives("other1", 22), bench.arrives("admin1", 22)] == [False, False, True]
 
 
+@pytest.mark.parametrize("text", [b'{"sets": {}}\n', b'{"sets": {}, "preparation": [], "switch": [[1]]}\n'])
+def test_a_malformed_file_of_rules_leaves_the_old_ones_in_force(bench: Bench, tmp_path: Path, text: bytes) -> None:
+    (tmp_path / "rules").write_bytes(text)
+    bench.rules_fd = bench.stack.enter_context((tmp_path / "rules").open("rb")).fileno()
+    sets = bench.start_with("web*:80", "web1")
+
+    for step in (sets.prepare, sets.switch):
+        with pytest.raises(OSError, match="malformed"):
+            step({}, compute_checksum(text))
+
+    assert [bench.arrives("web1", 80), bench.arrives("web1", 22)] == [True, False]
+
+
 @pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)
 def test_no_packet_of_a_flood_slips_in_while_its_address_is_being_withdrawn(bench: Bench) -> None:
     """A lookup has to overlap the commit, so the two run on different CPUs."""

@@ -174,6 +174,11 @@ def test_a_reading_has_the_peers_and_never_the_private_key(wg: WireGuardGo) -> N
     assert SECRET not in repr(READING) + repr(vars(wg.device)) + repr(vars(wg.helpers_device))
 
 
+def test_an_impossible_port_counts_as_none(wg: WireGuardGo) -> None:
+    wg.prepare_answer(f"listen_port=65536\n{OK}")
+    assert wg.device.read().port == 0
+
+
 @pytest.mark.parametrize("line", [f"private_key={'77' * 32}\n", ""])
 def test_a_key_that_another_program_has_changed_or_removed_is_noticed(line: str, wg: WireGuardGo) -> None:
     for answer in (ANSWER, f"{line}listen_port=51820\n{OK}"):
