@@ -76,6 +76,16 @@ def test_a_traceback_of_the_helper_reaches_the_log(layout: Layout, node: Node) -
     assert running.stderr_text().count("ZeroDivisionError") == 1
 
 
+def test_the_reason_for_stopping_is_logged_even_if_the_helper_fails_next(node: Node) -> None:
+    patch_package(node, "wesher.warden", helper_client="RemoteRouting.change_address = lambda *_: [].first_fault")
+    patch_package(node, "privhelper", routing="Routing.delete_link = lambda *_: [].second_fault")
+    running = start(node)
+
+    assert running.wait(20) == 1
+    assert "first_fault" in running.stderr_text()
+    assert "second_fault" in running.stderr_text()
+
+
 def test_a_helper_that_cannot_be_imported_says_why(node: Node) -> None:
     patch_package(node, "privhelper", commands="import missing_module")
     assert "No module named 'missing_module'" in await_failure(node, start(node))

@@ -207,7 +207,11 @@ def _serve(server: Server) -> int:
         run_status = server.lifetime.status
         hands_over = server.lifetime.hands_over
 
-    cleanup_error = _clean_up(server.mesh, server.lifetime, hands_over=hands_over)  # before anything is logged
+    try:
+        cleanup_error = _clean_up(server.mesh, server.lifetime, hands_over=hands_over)  # before anything is logged
+    except Exception:
+        _log_exit(server.log, reason, None, is_error=run_status != 0)
+        raise
 
     has_failed = bool(cleanup_error) or run_status != 0
     _log_exit(server.log, reason, cleanup_error, is_error=has_failed)
