@@ -5,13 +5,14 @@ warden may be hostile. Whatever the warden sends:
 
     1. Links. Only the mesh's own link changes, and it only gets this node's addresses.
     2. Routes. Only the routing of single overlay addresses and of the accepted subnets changes, and any route through
-       the link goes with it. An overlay address is blocked, routed into the tunnel, or left to the host's own routes.
+       the link goes with the link. An overlay address is blocked, routed into the tunnel, or left to the host's routes.
     3. Peers. A peer's allowed IPs are single overlay addresses and accepted subnets. Any endpoint that we give it is of
        a kind that the mesh uses.
     4. The firewall. Only the members of the access rules' sets of nodes change, unless root has written new rules. The
        table of those rules only goes after the peers and the private key.
-    5. Names. In the hosts file, only wesher's lines change. They have valid names in the mesh's domains that the other
-       lines don't use, and an address in the overlay net, in an accepted or advertised subnet, or 127.0.0.1.
+    5. Names. In the hosts file, only wesher's lines change. They have valid names in the mesh's domains, which the
+       operator's lines don't use when they are written, and an address in the overlay net, in an accepted or advertised
+       subnet, or 127.0.0.1.
     6. The key. No reply or error contains the WireGuard private key.
 
 Read the modules in this order. The numbers say which promises rest on each:
@@ -27,7 +28,7 @@ Read the modules in this order. The numbers say which promises rest on each:
 
     __main__, sandbox                  the start, and the loop that receives commands
     keeper                             loading the guard again after a flush
-    netlink, rtnetlink                 the kernel's formats. The rest of wesher uses them too, and a little more of them
+    netlink, rtnetlink                 the kernel's formats, including a few that only the rest of wesher uses
 
 No command depends on a peer, route or name that the helper remembers: those are in the kernel and in the file. Nothing
 here imports `wesher`. The code uses these words:
@@ -37,6 +38,6 @@ here imports `wesher`. The code uses these words:
     instance             one mesh on this host. There may be several, each with a link and a helper of its own
     overlay address      a node's address in the mesh. They all lie in the *overlay net*
     accepted subnet      one that this host reaches through a tunnel. For an *advertised* one, it is the gateway
-    further name         a second name for an address in the hosts file, such as an alias
+    further name         one that an address has in the hosts file after its *first name*, such as an alias
     guard                the nftables table that keeps the mesh's traffic inside the tunnels. No command touches it
 """

@@ -31,7 +31,7 @@ LAST_STEP: Final = 7
 
 MAX_RULES: Final = 2048
 """Every route lookup of the host passes our rules. An accepted subnet takes about 25, and one for each local network
-inside it."""
+and each of the host's own addresses inside it."""
 
 
 class Bounds(NamedTuple):

@@ -1,4 +1,5 @@
-"""The eight commands. Each checks its records (protocol.py) against bounds.py before it changes anything."""
+"""The eight commands. Each checks its records (protocol.py) against bounds.py first, unless they only remove a peer
+or a name."""
 
 from __future__ import annotations
 

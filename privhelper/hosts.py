@@ -11,8 +11,9 @@ The file is edited in place, because a rename fails on a bind mount, and would n
 would let the helper's user replace any file there. All other lines are the operator's.
 
 Promise 5 needs little of this module: every write goes to the end of the file, or to a line that `_enabled_line` or
-`_disabled_line` has matched, and both require our banner. Only a program that writes at the same moment, without taking
-the lock, can lose its change. All the rest is about *where* a line goes, for the sake of those who read the file:
+`_disabled_line` has matched, and both require our banner. A program that writes at the same moment can lose its
+change, unless it takes the lock, and the last write at an exit only waits a second for that. All the rest is about
+*where* a line goes, for the sake of those who read the file:
 
     127.0.0.1 localhost                the operator's
     # names, and room for more BANNER  the MARK

@@ -1,7 +1,8 @@
 """Keeping the guard loaded where systemd can't (wesher/launcher/firewall/tables.py).
 
 The launcher has compiled the table, so the warden has no say in what is loaded. But the helper does this between two
-commands, so a hostile warden can hold it up, just as it can end the helper.
+commands, so it waits up to a second for a locked hosts file, and up to 20 s for a wireguard-go that hangs. A hostile
+warden can hold it up for good, just as it can end the helper.
 """
 
 import math

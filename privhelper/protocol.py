@@ -134,7 +134,7 @@ Ports = tuple[int, int]  # the first and the last
 class Rule(NamedTuple):
     """A routing rule, which sends the packets for `to` that match all other fields to `table`.
 
-    With NO_TABLE, they skip to the last step instead. At that step, such a rule does nothing but give them a target.
+    With NO_TABLE, they skip to the last step instead. There, such a rule is only the target of those jumps.
     """
 
     to: Network
