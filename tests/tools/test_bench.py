@@ -184,7 +184,7 @@ def test_a_run_replaces_its_own_paragraphs_and_nothing_else() -> None:
     heading, _, *lines = paragraphs["idle"].splitlines()
     assert heading == "| an idle node | wesher | Nebula 1.11.0 | the Go wesher |"
     assert lines == [f"| {label} | 3,500 | no tunnel | 0.012 |" for label in page.TABLES["idle"].lines]
-    assert "carries 3,500 Mbit/s (no tunnel)" in paragraphs["headline"]
+    assert "| a direct tunnel, Mbit/s | 3,500 | no tunnel |\n" in paragraphs["headline"]
 
     before = page.PAGE.read_text() + page.README.read_text()
     after = page.insert_paragraphs(before, paragraphs)

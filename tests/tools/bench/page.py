@@ -122,6 +122,15 @@ TABLES: Final = {
     ),
 }
 COMPARED: Final = {name for name, table in TABLES.items() if not table.columns}
+HEADLINE: Final = Table(
+    "in [our benchmark](docs/internals/performance.md)",
+    {
+        "a direct tunnel, Mbit/s": "direct TCP, Mbit/s",
+        "a laptop is back after waking, seconds": "waking to first ping of a node behind NAT, s",
+        "traffic of an idle laptop, MB per hour": "traffic of an idle node behind NAT, with an owner, MB/h",
+        "memory of a node without wireguard-go, MB": "memory of an idle node without wireguard-go, MB",
+    },
+)
 
 
 def make_paragraphs(run: Mapping[str, Any]) -> dict[str, str]:
@@ -163,22 +172,11 @@ def insert_paragraphs(text: str, paragraphs: Mapping[str, str]) -> str:
 
 
 def _write_headline(rows: Sequence[Row], nebula: Column) -> str:
-    """Return a paragraph that judges nothing, so that it stays true whatever the figures are."""
-
-    def compare(name: str, unit: str) -> str:
-        ours = _format_cell([name], Column("wesher"), rows)
-        theirs = _format_cell([name], nebula, rows)
-        if not theirs:
-            raise ValueError(f"{nebula.heading} has no figure for: {name}")
-        return f"{ours} {unit} ({theirs})"
-
-    return (
-        f"In [our benchmark](docs/internals/performance.md), with {nebula.heading} in brackets, a direct tunnel "
-        f"carries {compare('direct TCP, Mbit/s', 'Mbit/s')}, and a laptop is back "
-        f"{compare('waking to first ping of a node behind NAT, s', 's')} after waking. An idle laptop uses "
-        f"{compare('traffic of an idle node behind NAT, with an owner, MB/h', 'MB')} of traffic per hour, and a node "
-        f"{compare('memory of an idle node without wireguard-go, MB', 'MB')} of memory."
-    )
+    """Return the README's table. Raises ValueError if Nebula lacks one of its figures."""
+    for line in HEADLINE.lines.values():
+        if not _format_cell(list_names(line), nebula, rows):
+            raise ValueError(f"{nebula.heading} has no figure for: {line}")
+    return _format_table(HEADLINE, [Column("wesher"), nebula], rows)
 
 
 def _format_table(table: Table, columns: Sequence[Column], rows: Sequence[Row]) -> str:
