@@ -69,7 +69,7 @@ if ((EUID == 0)); then
   if has_chosen tests/e2e/test_state_file.py; then packages+=(golang-go); fi
   if has_chosen tests/e2e/test_other_pythons.py; then packages+=(gcc libc6-dev libcap-dev); fi
   if has_chosen tests/e2e/test_metrics.py; then packages+=(curl); fi
-  if has_chosen tests/e2e/test_report.py || has_chosen tests/deploy/test_readme_for_a_team.py; then
+  if has_chosen tests/e2e/test_report.py || has_chosen tests/deploy/test_team_guide.py; then
     packages+=(chromium-driver fonts-inter)
   fi
   install_packages

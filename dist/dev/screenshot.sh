@@ -6,7 +6,7 @@ if ((EUID != 0)); then
   exit 1
 fi
 WESHER_REPORT_PICTURE=docs/report.png "$(dirname "${BASH_SOURCE[0]}")/../test.sh" \
-  tests/deploy/test_readme_for_a_team.py -k bookworm
+  tests/deploy/test_team_guide.py -k bookworm
 # shellcheck source=dist/dev/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 packages+=(nftables)

@@ -91,7 +91,7 @@ _JOURNEYS: Final = (
     "test_gateway_upgrade.py::test_each_way_of_upgrading_a_gateway_names_what_closes_and_needs_consent",
     "test_team.py::test_guests_have_names_and_an_exit_if_the_file_says_so",
     "test_team.py::test_a_guest_is_revoked_while_its_hub_is_off",
-    "test_readme_for_a_team.py::test_a_colleague_reaches_only_the_web_server_until_he_leaves[bookworm]",
+    "test_team_guide.py::test_a_colleague_reaches_only_the_web_server_until_he_leaves[bookworm]",
     "test_earlier_mesh.py::test_a_failed_upgrade_goes_back_to_the_earlier_release_with_every_path",
     "test_readme.py::test_the_quick_start_of_the_readme_makes_a_mesh[bookworm]",
     "test_boot.py::test_the_mesh_is_blocked_while_the_network_is_up_and_works_for_units_ordered_after_it"

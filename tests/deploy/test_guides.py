@@ -83,13 +83,13 @@ def test_guests_reach_what_the_guide_gives_them(lab: Lab, machines: dict[str, Ma
     join_all(machines)
     web1, ci = (status(machines[name])["node"]["overlay_addr"] for name in ("web1", "ci"))
 
-    connect(phone, run(db1, pages.PHONES.find("sudo wesher guest add phone")))
+    connect(phone, run(db1, pages.GUESTS.find("sudo wesher guest add phone")))
     until(lambda: look_up(phone, "web1.mesh") == web1 and phone.ping(web1), 30, "the phone reaches web1 by name")
-    connect(tablet, run(db1, pages.PHONES.find("sudo wesher guest add tablet").replace("10.70.82.47", ci)))
+    connect(tablet, run(db1, pages.GUESTS.find("sudo wesher guest add tablet").replace("10.70.82.47", ci)))
     until(lambda: tablet.ping(ci), 30, "the tablet reaches ci")
     assert not tablet.ping(web1)
 
-    run(db1, pages.PHONES.find("sudo wesher guest remove"))
+    run(db1, pages.GUESTS.find("sudo wesher guest remove"))
     assert not phone.ping(web1)
 
 
@@ -108,7 +108,7 @@ def test_access_rules_are_set_extended_and_removed(machines: dict[str, Machine])
         return "allow+=" in machine.run("sh", "-c", why).out
 
     run(db1, pages.GET_STARTED.find("sudo systemctl enable"))
-    run(db1, pages.PHONES.find("sudo wesher guest add phone"))  # which only works before the mesh has an owner
+    run(db1, pages.GUESTS.find("sudo wesher guest add phone"))  # which only works before the mesh has an owner
     type_as_owner(pages.KEYS.find("wesher-owner init local"))
     for approval in join_all(machines):
         type_as_owner(approval)

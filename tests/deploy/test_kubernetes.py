@@ -6,6 +6,7 @@ Both networks lie in the default overlay net. kube-proxy and flannel have their 
 from __future__ import annotations
 
 import time
+import tomllib
 from functools import partial
 
 import pytest
@@ -22,8 +23,9 @@ pytestmark = [
     ),
 ]
 
-ROUTES = pages.SUBNETS.find("sudo wesher set routes=10.42.").partition("=")[2].strip()
-ACCEPTED = pages.SUBNETS.find("sudo wesher set accept-routes+=10.42.").partition("=")[2].strip()
+SECTIONS = tomllib.loads(pages.SUBNETS.list_blocks("toml")[-1])
+ROUTES = ",".join(SECTIONS["kube*"]["routes"])
+ACCEPTED = ",".join(SECTIONS["@developers"]["accept-routes"])
 WITHIN_S = 6.0
 """Seconds after which another gateway is in use, at most."""
 

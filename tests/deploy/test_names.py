@@ -145,7 +145,7 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     team, site = office.team, office.team.site
     hub, gateway, web, old = site.servers.values()
     bob = team.devices["bob-laptop"]
-    _, names = pages.SUBNETS.list_blocks("toml")
+    names = pages.SUBNETS.list_blocks("toml")[1]
 
     def edit(before: str, after: str) -> None:
         assert before in team.read()
@@ -166,7 +166,7 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     with open_socket(team.pids["nas"], kind=socket.SOCK_STREAM) as listener:
         listener.bind((NAS, 445))
         listener.listen()
-        assert "has nas as an alias" in team.run(pages.SUBNETS.find("wesher-owner why"))
+        assert "has nas as an alias" in team.run(pages.SUBNETS.find("wesher-owner why bob-laptop"))
     assert "would hide the node" in web.run("wesher", "set", "aliases+=gw1=web1").err
 
     # An alias moves without a restart.

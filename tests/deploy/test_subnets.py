@@ -1,4 +1,4 @@
-"""The guide to subnets, word for word, on installed machines with systemd."""
+"""Subnets without a mesh file, from docs/reference/forwarding.md, word for word, on installed machines with systemd."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from tests.lab import Lab, Router, pages, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
-WHY: Final = pages.SUBNETS.find("sudo wesher why")
-STOP_ACCEPTING: Final = pages.SUBNETS.find("sudo wesher set accept-routes=\n")
-STOP_ADVERTISING: Final = pages.SUBNETS.find("sudo wesher set routes=\n")
+WHY: Final = pages.FORWARDING.find("sudo wesher why")
+STOP_ACCEPTING: Final = pages.FORWARDING.find("sudo wesher set accept-routes=\n")
+STOP_ADVERTISING: Final = pages.FORWARDING.find("sudo wesher set routes=\n")
 
 NAS: Final = "192.168.1.20"
 DESK: Final = "192.168.7.20"
@@ -72,8 +72,8 @@ def test_a_laptop_reaches_a_nas_until_the_route_is_withdrawn(make_mesh: Callable
         )
         assert not reaches(laptop, NAS)
 
-        run(gateway, pages.SUBNETS.find("sudo wesher set routes=192.168.1."))
-        run(laptop, pages.SUBNETS.find("sudo wesher set accept-routes+=192.168.1."))
+        run(gateway, pages.FORWARDING.find("sudo wesher set routes=192.168.1."))
+        run(laptop, pages.FORWARDING.find("sudo wesher set accept-routes+=192.168.1."))
         until(partial(reaches, laptop, NAS), 30, "the laptop reaches the NAS")
         assert "No step is broken" in run(laptop, WHY.replace(DESK, NAS))
         gateway.run_ok("sh", "-ec", "nft flush ruleset; echo 0 >/proc/sys/net/ipv4/ip_forward")
@@ -91,7 +91,7 @@ def test_a_laptop_reaches_an_office_through_either_of_two_gateways(
     make_mesh: Callable[..., list[Machine]],
 ) -> None:
     """The laptop has a tunnel to the second gateway, and not through the first one. Then the first one is unplugged."""
-    advertise = pages.SUBNETS.find("sudo wesher set routes=192.168.7.")
+    advertise = pages.FORWARDING.find("sudo wesher set routes=192.168.7.")
     (table,) = pages.SUBNETS.list_blocks("text")
     with Lab(1) as lab:
         (desk,) = lab.nodes
@@ -105,7 +105,7 @@ def test_a_laptop_reaches_an_office_through_either_of_two_gateways(
             ("laptop", "net2", "192.168.1.10/24"),
         )
         assert "nodes on wgoverlay may reach 192.168.7.0/24" in run(first, advertise)
-        run(laptop, pages.SUBNETS.find("sudo wesher set accept-routes+=192.168.7."))
+        run(laptop, pages.FORWARDING.find("sudo wesher set accept-routes+=192.168.7."))
         until(partial(reaches, laptop, DESK), 30, "the laptop reaches the office")
         assert "No step is broken" in run(laptop, WHY)
         run(second, advertise)

@@ -1,4 +1,4 @@
-"""The guide's workflow, with the real git and pipx. test_readme_for_a_team.py runs the job that applies it."""
+"""The guide's workflow, with the real git and pipx. test_team_guide.py runs the job that applies it."""
 
 from __future__ import annotations
 

@@ -38,6 +38,7 @@ class Page:
 README: Final = Page("README.md")
 
 GET_STARTED: Final = Page("docs/guides/get-started.md")
+TEAM: Final = Page("docs/guides/team.md")
 OWNER: Final = Page("docs/guides/owner.md")
 PHONES: Final = Page("docs/guides/phones.md")
 SUBNETS: Final = Page("docs/guides/subnets.md")
@@ -52,6 +53,7 @@ FROM_GO: Final = Page("docs/guides/from-go-wesher.md")
 
 CONTAINER_SETUPS: Final = Page("docs/reference/containers.md")
 FORWARDING: Final = Page("docs/reference/forwarding.md")
+GUESTS: Final = Page("docs/reference/guests.md")
 INSTALLATION: Final = Page("docs/reference/installation.md")
 KEYS: Final = Page("docs/reference/keys.md")
 MESH_FILE: Final = Page("docs/reference/mesh-file.md")

@@ -69,10 +69,10 @@ def follow_phone_page(world: World) -> None:
     follow_quick_start(world)
     server = next(iter(world.computers.values()))
     phone = world.add_device()
-    server.run(pages.PHONES.find("sudo wesher guest add laptop --exit"))
+    server.run(pages.GUESTS.find("sudo wesher guest add laptop --exit"))
     install_resolvconf(phone)
     phone.write("/tmp/laptop.conf", server.machine.run_ok("cat", "laptop.conf").encode())
-    phone.run("sh", "-ec", "cd /tmp\n" + pages.PHONES.find("sudo install -m 600").replace("sudo ", ""))
+    phone.run("sh", "-ec", "cd /tmp\n" + pages.GUESTS.find("sudo install -m 600").replace("sudo ", ""))
     world.expect_guest("phone", phone, server)
     world.expect_exit("phone", server)
 
@@ -180,8 +180,8 @@ def _add_subnet(world: World, subnet: str, host: str) -> None:
     _, *gateways, laptop = world.computers.values()
     world.add_host(host, gateways[0])
     for gateway in gateways:
-        gateway.run(pages.SUBNETS.find(f"sudo wesher set routes={subnet}"))
-    laptop.run(pages.SUBNETS.find(f"sudo wesher set accept-routes+={subnet}"))
+        gateway.run(pages.FORWARDING.find(f"sudo wesher set routes={subnet}"))
+    laptop.run(pages.FORWARDING.find(f"sudo wesher set accept-routes+={subnet}"))
     world.expect_subnet(laptop, subnet, host, *gateways)
 
 

@@ -1,4 +1,4 @@
-"""What the administrator of a small company sees as colleagues come and go, starting with the README's rules."""
+"""What the administrator of a small company sees as colleagues come and go, with the team guide's rules."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CAROL = '["@carol"]\nmembers = ["carol-*"]\n["web1*"]\nallow = ["@carol:8443"]'
 def company(desk: Desk) -> Desk:
     desk.network.configurations["hub1"] = "hostname 45.33.1.1\n"
     desk.own("hub1", "web1", "db1")
-    desk.append(*pages.README.list_blocks("toml"))
+    desk.append(*pages.TEAM.list_blocks("toml"))
     desk.append(CAROL)
     desk.succeed("apply")
     return desk

@@ -290,7 +290,7 @@ def _warn_of_unrouted(reach: Sequence[Network], mesh_networks: Sequence[Network]
         if not out_interfaces:
             yield (
                 f"only this host's default route leads to {network}; if it is behind another node, accept that subnet "
-                "route here (/usr/share/doc/wesher/docs/guides/subnets.md)"
+                "route here (/usr/share/doc/wesher/docs/reference/forwarding.md#without-a-mesh-file)"
             )
 
 

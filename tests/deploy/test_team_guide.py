@@ -1,4 +1,4 @@
-"""The README's quick start for a team, word for word. dist/dev/screenshot.sh takes its picture of the report here."""
+"""docs/guides/team.md, word for word. dist/dev/screenshot.sh takes the README's picture of the report here."""
 
 from __future__ import annotations
 
@@ -70,24 +70,24 @@ def connects(device: Node, name: str, port: int) -> bool:
 @on_each_debian
 def test_a_colleague_reaches_only_the_web_server_until_he_leaves(site: Site, tmp_path: Path) -> None:
     phone, mac = site.lan.nodes
-    follow(site, pages.README.find("wesher-owner init"))
-    (rules,) = pages.README.list_blocks("toml")
+    follow(site, pages.TEAM.find("wesher-owner init"))
+    (rules,) = pages.TEAM.list_blocks("toml")
     site.laptop.run_ok("tee", "-a", "/root/mesh/mesh.toml", stdin=rules)
     for name in ("web1", "db1"):
         site.servers[name].run_ok("systemd-run", "/opt/wesher/current/bin/python", "-c", LISTEN)
 
-    screen = follow(site, pages.README.find("wesher-owner apply"))
+    screen = follow(site, pages.TEAM.find("wesher-owner apply"))
     connect(phone, "".join(re.findall(r"(?m)^(?:\[\w+\]|\w+ = .*)\n", screen[screen.index("[Interface]") :])))
     connect(mac, site.laptop.run_ok("cat", "/root/bob-mac.conf"))
     for device in (phone, mac):
         until(partial(connects, device, "web1", 443), 30, "Bob reaches the web server")
         assert not connects(device, "db1", 5432)
 
-    follow(site, pages.README.find("wesher-owner add anna") + " nas")
+    follow(site, pages.TEAM.find("wesher-owner add anna") + " nas")
     site.await_no_complaint(*site.servers)
     for name, server in site.servers.items():
         follow(site, f"ssh -o Hostname={status(server)['node']['overlay_addr']} {name} true")
-    assert re.search(r"web1 +443 .*bob-mac", follow(site, pages.README.find("wesher-owner access")))
+    assert re.search(r"web1 +443 .*bob-mac", follow(site, pages.TEAM.find("wesher-owner access")))
     (tmp_path / "mesh.html").write_text(site.laptop.run_ok("cat", "/root/mesh.html"))
     with open_browser() as browser:
         browser.open(tmp_path / "mesh.html")
@@ -97,7 +97,7 @@ def test_a_colleague_reaches_only_the_web_server_until_he_leaves(site: Site, tmp
         browser.click(".tag a")
         assert re.search(r"(?s)^bob-.*\nconnected\n.*\n443\nweb1\nno access\n.*db1", browser.read("aside")[0])
 
-    follow(site, pages.README.find("wesher-owner remove"))
+    follow(site, pages.TEAM.find("wesher-owner remove"))
     assert not any(connects(device, "web1", 443) for device in (phone, mac))
     follow(site, "wesher-owner plan")
 
@@ -125,7 +125,7 @@ def run_apply_job(site: Site, runner: Machine) -> int:
 
 
 def test_ci_applies_the_file_behind_nat_without_being_in_the_mesh(site: Site, runner: Machine) -> None:
-    (rules,) = pages.README.list_blocks("toml")
+    (rules,) = pages.TEAM.list_blocks("toml")
     site.laptop.write("/root/mesh/mesh.toml", rules.partition('["@db"]')[0])
     follow(site, "wesher-owner init hub1 web1 anna=local nas")
     jump_rule = pages.MANAGE.find("allow = ")
