@@ -1,7 +1,9 @@
 """`wesher service`: the steps that the systemd units and the installers run.
 
-Every start of the service imports this module, so the installer is imported only where it is used.
+A start of the service runs several of them in a row, so each imports only what it uses.
 """
+
+# ruff: noqa: PLC0415
 
 from __future__ import annotations
 
@@ -11,26 +13,14 @@ from contextlib import suppress
 
 import click
 
-from wesher.admin.settings import alarm
 from wesher.admin.settings.file import SettingsFile
-from wesher.admin.settings.identity_record import IdentityRecord
-from wesher.admin.settings.loading import load_settings, prepare_agent_start, run_by_hand
-from wesher.admin.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
+from wesher.admin.settings.loading import load_settings
 from wesher.cli.release import require_release
 from wesher.common.config.settings import Settings
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
-from wesher.common.service.systemd import NoUnit
 from wesher.common.wording.advice import adapt_commands
-from wesher.launcher.firewall.egress_unit import confine_agent
-from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
-from wesher.launcher.units import (
-    block_known_addresses,
-    keep_guard,
-    remove_abandoned_tunnels,
-    restore_held_names,
-)
 
 
 @click.group(hidden=True)
@@ -48,6 +38,8 @@ def load(unit: str) -> None:
 @service.command()
 def run() -> None:
     """Start the daemon with the settings file, without systemd."""
+    from wesher.admin.settings.starting import run_by_hand
+
     if os.geteuid() != 0:
         raise UserError("this needs root; use sudo")
     run_by_hand(_echo_if_possible)
@@ -56,12 +48,16 @@ def run() -> None:
 @service.command()
 def block() -> None:
     """Block known nodes' addresses and the accepted subnets."""
+    from wesher.launcher.units import block_known_addresses
+
     block_known_addresses()
 
 
 @service.command()
 def names() -> None:
     """Put the held names back into the hosts file."""
+    from wesher.launcher.units import restore_held_names
+
     restore_held_names(click.echo)
 
     # systemd misses any rewrite until this process has gone, and Python takes a tenth of a second to shut down.
@@ -72,6 +68,9 @@ def names() -> None:
 @click.argument("unit")
 def refresh(unit: str) -> None:
     """Load UNIT's settings, and restart its helper if need be."""
+    from wesher.admin.settings.service import undo_abandoned_trial_at_start
+    from wesher.admin.settings.starting import prepare_agent_start
+
     undo_abandoned_trial_at_start(unit, click.echo)
     prepare_agent_start(unit, click.echo)
 
@@ -80,6 +79,8 @@ def refresh(unit: str) -> None:
 @click.argument("unit")
 def conclude_start(unit: str) -> None:
     """Fail the start of UNIT if its settings have a mistake."""
+    from wesher.admin.settings import alarm
+
     alarm.conclude_start(Instance.of_unit(unit))
 
 
@@ -87,6 +88,8 @@ def conclude_start(unit: str) -> None:
 @click.argument("unit")
 def verify(unit: str) -> None:
     """Fail unless UNIT's settings are in force."""
+    from wesher.admin.settings import alarm
+
     alarm.verify(Instance.of_unit(unit))
 
 
@@ -94,7 +97,7 @@ def verify(unit: str) -> None:
 @click.argument("unit")
 def hold_domains(unit: str) -> None:
     """Block the queries for UNIT's split domains."""
-    from wesher.launcher.names import domain_handover  # noqa: PLC0415
+    from wesher.launcher.names import domain_handover
 
     domain_handover.hold_domains(Instance.of_unit(unit), Settings(os.environ))
 
@@ -103,7 +106,7 @@ def hold_domains(unit: str) -> None:
 @click.argument("unit")
 def keep_domains(unit: str) -> None:
     """Keep UNIT's split domains from other DNS servers."""
-    from wesher.launcher.names import domain_handover  # noqa: PLC0415
+    from wesher.launcher.names import domain_handover
 
     domain_handover.keep_domains(Instance.of_unit(unit), Settings(os.environ))
 
@@ -112,7 +115,7 @@ def keep_domains(unit: str) -> None:
 @click.argument("unit")
 def release_domains(unit: str) -> None:
     """Leave UNIT's split domains to its tunnels."""
-    from wesher.launcher.names import domain_handover  # noqa: PLC0415
+    from wesher.launcher.names import domain_handover
 
     domain_handover.release_domains(Instance.of_unit(unit), Settings(os.environ))
 
@@ -121,6 +124,10 @@ def release_domains(unit: str) -> None:
 @click.argument("unit")
 def confine(unit: str) -> None:
     """Limit where the agent of UNIT can connect."""
+    from wesher.common.service.systemd import NoUnit
+    from wesher.launcher.firewall.egress_unit import confine_agent
+    from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
+
     try:
         is_confined = confine_agent(unit)
     except NoUnit as error:
@@ -133,6 +140,8 @@ def confine(unit: str) -> None:
 @click.argument("unit")
 def disconnect(unit: str) -> None:
     """Remove the tunnels that the helper of UNIT has left behind."""
+    from wesher.launcher.units import remove_abandoned_tunnels
+
     remove_abandoned_tunnels(unit, click.echo)
 
 
@@ -140,6 +149,8 @@ def disconnect(unit: str) -> None:
 @click.argument("unit")
 def keep(unit: str) -> None:
     """Keep the guard of UNIT's helper, which has exited."""
+    from wesher.launcher.units import keep_guard
+
     keep_guard(unit)
 
 
@@ -147,7 +158,7 @@ def keep(unit: str) -> None:
 @click.argument("unit")
 def record(unit: str) -> None:
     """Record who connects to the node of UNIT."""
-    from wesher.recorder.launch import exec_recorder  # noqa: PLC0415
+    from wesher.recorder.launch import exec_recorder
 
     exec_recorder(unit)
 
@@ -156,11 +167,14 @@ def record(unit: str) -> None:
 @click.argument("unit")
 def supervise(unit: str) -> None:
     """Undo the change to UNIT if `wesher set` exits too early."""
+    from wesher.admin.settings.identity_record import IdentityRecord
+    from wesher.admin.settings.service import undo_abandoned_trial
+
     file = SettingsFile.of_service(unit)
     with file.locked(on_wait=lambda: None):
         undo_abandoned_trial(unit, file, click.echo)
     if IdentityRecord.load(file) is not None:
-        from wesher.admin.settings.identity import retire_loser_when_possible  # noqa: PLC0415
+        from wesher.admin.settings.identity import retire_loser_when_possible
 
         retire_loser_when_possible(file)
 
@@ -171,7 +185,7 @@ def supervise(unit: str) -> None:
 @click.option("--no-hints", is_flag=True, help="Do not print the commands to run next.")
 def install(*, package: bool, take_over: bool, no_hints: bool) -> None:
     """Make this release the installed one."""
-    from wesher.admin.installer.install import install, list_next_steps  # noqa: PLC0415
+    from wesher.admin.installer.install import install, list_next_steps
 
     ignore_signals()
     install(require_release(), is_packaged=package, take_over=take_over, say=_echo_if_possible)
@@ -183,8 +197,8 @@ def install(*, package: bool, take_over: bool, no_hints: bool) -> None:
 @service.command()
 def remove() -> None:
     """Stop everything before dpkg or rpm deletes the files."""
-    from wesher.admin.approvals.reminders import remind_of_installed_approvals  # noqa: PLC0415
-    from wesher.admin.installer.uninstall import shut_down  # noqa: PLC0415
+    from wesher.admin.approvals.reminders import remind_of_installed_approvals
+    from wesher.admin.installer.uninstall import shut_down
 
     ignore_signals()
     reminders = remind_of_installed_approvals()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import subprocess
+import sys
 from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_network
@@ -14,7 +16,7 @@ import pytest
 
 from tests.lab.owner import Owner
 from wesher.admin.joining.settings import merge_settings
-from wesher.admin.settings import alarm, loading, new_mesh
+from wesher.admin.settings import alarm, loading, new_mesh, starting
 from wesher.admin.settings import file as settings_file
 from wesher.admin.settings.file import SettingsFile
 from wesher.common.config.changes import apply_changes
@@ -49,7 +51,7 @@ class Host:
             self.file.write_text(text)
         loaded = self.directory / "loaded"
         loaded.unlink(missing_ok=True)
-        loading.prepare_agent_start("wesher.service", print)
+        starting.prepare_agent_start("wesher.service", print)
         return loaded.read_text()
 
 
@@ -69,7 +71,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
         monkeypatch.setattr(module, "SETTINGS_FILE", str(host.file))
     monkeypatch.setattr(Instance, "loaded_file", str(tmp_path / "loaded"))
     monkeypatch.setattr(systemd, "read_properties", lambda _: host.unit)
-    monkeypatch.setattr(loading, "rerun_earlier_units", lambda _: None)
+    monkeypatch.setattr(starting, "rerun_earlier_units", lambda _: None)
     monkeypatch.setattr(alarm, "run_program", lambda *words: host.commands.append(" ".join(words)))
     monkeypatch.setattr(kernel_routes, "read_out_interfaces", lambda nets, tunnels: dict.fromkeys(nets, ()))
     return host
@@ -241,3 +243,11 @@ def test_a_token_or_root_may_replace_the_chosen_net(host: Host) -> None:
     text = host.start("")
     assert merge_settings("file", text, {"WESHER_OVERLAY_NET": "10.0.0.0/8"}, {}) == ""
     assert apply_changes(text, {"WESHER_OVERLAY_NET": "10.70.0.0/16"}) == NET
+
+
+def test_the_step_that_every_unit_waits_for_does_not_import_the_launcher() -> None:
+    script = "import sys, wesher.cli.internal.service, wesher.admin.settings.loading; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+
+    assert "wesher.admin.settings.loading" in modules
+    assert [name for name in modules if name.startswith("wesher.launcher")] == []
