@@ -27,7 +27,6 @@ from enum import Flag, auto
 from typing import Final
 
 from privhelper import netlink
-from privhelper.sandbox import NoSandbox
 from wesher.common.host import selinux
 from wesher.common.host.confinement import read_confinement
 from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
@@ -275,7 +274,7 @@ def main() -> int:
         watch()
     except KeyboardInterrupt:
         return 130
-    except (NoSandbox, OSError) as error:
+    except (OSError, messages.UserError) as error:
         messages.error(f"the gateway cannot be watched: {error}")
         return 1
     return 0

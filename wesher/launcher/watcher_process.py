@@ -6,7 +6,6 @@ import os
 from contextlib import suppress
 from typing import Final, NoReturn
 
-from privhelper.sandbox import NoSandbox
 from wesher.common.host.files import umask
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
@@ -50,5 +49,5 @@ def exec_watcher(sandbox: str | None) -> NoReturn:
     fds = {"sysctls": sysctls}
     try:
         exec_confined("wesher.gateway.watcher", WATCHER_PROFILE, grants, mode=mode, fds=fds, options={}, variables={})
-    except NoSandbox as error:
+    except UserError as error:
         raise UserError(f"the gateway cannot be watched: {error}") from None

@@ -10,7 +10,6 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-from privhelper.sandbox import NoSandbox
 from wesher.admin.connections import files
 from wesher.admin.connections.files import State
 from wesher.common.config.settings import Settings
@@ -56,7 +55,7 @@ def main() -> int:
             manager.ready("nothing to record")
             return _let_record_expire(directory, settings, stop_signals)
         recorder = Recorder(instance, settings, counters, directory, lister)
-    except (NoSandbox, OSError, UserError, ValueError) as error:
+    except (OSError, UserError, ValueError) as error:
         messages.error(f"cannot start recording connections: {error}")
         return 1
     manager.ready("recording")

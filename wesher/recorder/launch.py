@@ -7,7 +7,6 @@ import socket
 from typing import Final, NoReturn
 
 from privhelper.netlink import connect
-from privhelper.sandbox import NoSandbox
 from wesher.admin.connections import files
 from wesher.common.config.options import OPTIONS_BY_NAME
 from wesher.common.config.settings import Settings
@@ -60,7 +59,7 @@ def exec_recorder(unit: str) -> NoReturn:
             options=options,
             variables=variables,
         )
-    except (NoSandbox, OSError, ValueError) as error:
+    except (OSError, UserError, ValueError) as error:
         raise UserError(f"cannot start recording connections: {error}") from None
 
 

@@ -11,7 +11,7 @@ import signal
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from privhelper.sandbox import Sandbox
+from privhelper.sandbox import NoSandbox, Sandbox
 from wesher.common.output import messages
 from wesher.common.wording.advice import update_setup
 
@@ -27,8 +27,13 @@ class Confinement(NamedTuple):
 
     def enter(self) -> None:
         """Enter the sandbox, and let in the signals that were held back across the exec. Their handlers must be in
-        place by now. Raises NoSandbox."""
-        for warning in (self.sandbox.restrict_files(), self.sandbox.restrict_calls()):
+        place by now. Raises UserError."""
+        try:
+            warnings = (self.sandbox.restrict_files(), self.sandbox.restrict_calls())
+        except NoSandbox as error:
+            raise messages.UserError(str(error)) from None
+
+        for warning in warnings:
             if warning is not None:
                 messages.warn(warning)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())

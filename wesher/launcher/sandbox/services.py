@@ -158,11 +158,14 @@ def exec_confined(
     """Replace this process with `python -I -m module`, which enters its sandbox (common/host/confinement.py).
 
     Of our file descriptors it only gets the standard ones and `fds`, and of the environment only the `variables`. It
-    may also read Python's modules, some of which are imported on first use. Raises NoSandbox or OSError.
+    may also read Python's modules, some of which are imported on first use. Raises OSError or UserError.
     """
     search_path = sys.path if sys.flags.safe_path else sys.path[1:]  # the first may be the working directory
     grants = replace(grants, browse=(*grants.browse, *filter(os.path.isdir, search_path)))
-    prepared = prepare_sandbox(mode, profile, grants)
+    try:
+        prepared = prepare_sandbox(mode, profile, grants)
+    except NoSandbox as error:
+        raise messages.UserError(str(error)) from None
     if prepared.remark is not None:
         messages.warn(prepared.remark)
 
