@@ -111,7 +111,7 @@ class Fleet:
         running: session.Session,
         work: Callable[[Host], Any],
         names: Iterable[str],
-        limit: int = session._MAX_COMMANDS,
+        limit: int = session.MAX_COMMANDS,
     ) -> tuple[dict[str, Any], dict[str, Any]]:
         """Start each host's work at the time when one of `limit` threads would become free."""
         free_at = [self.now_s] * limit

@@ -5,7 +5,7 @@ A guest that was added on the node by hand is no part of this: the file neither 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 
 from privhelper.bounds import Network
 from wesher.common.config.settings import Settings
@@ -59,6 +59,12 @@ class NodeConfig:
     settings: Settings
     hub: Hub
     exit_filter: ExitFilter
+
+    def list_differing_parts(self, other: NodeConfig) -> list[str]:
+        """Return the names of the fields in which the two differ. A setting that is empty equals one that is unset."""
+        if not self.settings.diff(other.settings):
+            other = replace(other, settings=self.settings)
+        return [part.name for part in fields(self) if getattr(self, part.name) != getattr(other, part.name)]
 
 
 def read_config(facts: Facts) -> NodeConfig:

@@ -1,23 +1,26 @@
-"""The requests that change a node's guests and the filter of their exit.
-
-Settings aren't among them. A node first has to review those, and then wants the digest of that review back (`Apply`).
-"""
+"""The requests that change a node's guests, its settings and the filter of its exit, and their order."""
 
 from __future__ import annotations
 
 from wesher.common.node_config.config import NodeConfig
-from wesher.common.rpc.protocol import CutOffGuests, Facts, FilterExit, ServeGuests
+from wesher.common.rpc.protocol import Apply, CutOffGuests, Facts, FilterExit, ServeGuests
 
-Request = CutOffGuests | ServeGuests | FilterExit
+Request = CutOffGuests | Apply | ServeGuests | FilterExit
 
 
 def list_requests(
-    facts: Facts, current: NodeConfig, target: NodeConfig, sealed_key: bytes | None = None
+    facts: Facts,
+    current: NodeConfig,
+    target: NodeConfig,
+    *,
+    reviewed: Apply | None = None,
+    sealed_key: bytes | None = None,
 ) -> list[Request]:
-    """Return the requests that bring a node from its `current` hub and filter to those of the `target`, in their order.
+    """Return the requests that bring a node from its `current` configuration to the `target`, in their order.
 
-    `facts` are what the node has reported before the rollout. `sealed_key` is the private half of the guest-key that
-    it lacked then, encrypted for it.
+    `facts` are what the node has reported before the rollout. A node only takes settings that it has reviewed, so they
+    stay as they are without the `reviewed` request, which has the target's settings and the digest of that review.
+    `sealed_key` is the private half of the guest-key that the node lacked, encrypted for it.
     """
     old = current.hub
     new = target.hub
@@ -29,6 +32,9 @@ def list_requests(
     leaving = [guest for guest in old.guests if guest.public_key not in remaining_keys]
     if leaving:
         requests.append(CutOffGuests(keys=tuple(guest.public_key for guest in leaving if guest.public_key)))
+
+    if reviewed is not None:  # before any guest is admitted, so that it never meets the old rules
+        requests.append(reviewed)
 
     changes_interface = (old.net, old.port, old.is_in_force) != (new.net, new.port, new.is_in_force)
     changes_rights = new.net is not None and not set(new.guests) <= set(old.guests)

@@ -49,12 +49,16 @@ def desire(
     configs = {}
     for name in chosen:
         if facts := fleet.facts.get(name):
-            settings = predict_settings(file, facts)
-            configs[name] = replace(fleet.configs[name], settings=settings, hub=desire_hub(file, facts, fleet.now))
+            configs[name] = desire_node(file, facts, fleet.now)
 
     for name, exit_filter in desire_exit_filters(file, fleet, chosen, released, only).items():
         configs[name] = replace(configs.get(name, fleet.configs[name]), exit_filter=exit_filter)
     return configs
+
+
+def desire_node(file: MeshFile, facts: Facts, now: float) -> NodeConfig:
+    """Return what the file wants for one node. Its exit's filter depends on the other nodes, and so stays as it is."""
+    return replace(read_config(facts), settings=predict_settings(file, facts), hub=desire_hub(file, facts, now))
 
 
 def desire_hub(file: MeshFile, facts: Facts, now: float) -> Hub:
@@ -77,15 +81,11 @@ def desire_hub(file: MeshFile, facts: Facts, now: float) -> Hub:
     return wanted if has_overdue_guest and find_expiry_problem(file.inventory, facts) else present
 
 
-def has_hub_drift(file: MeshFile, facts: Facts, now: float) -> bool:
-    return desire_hub(file, facts, now) != read_config(facts).hub
-
-
 def list_drift(file: MeshFile, facts: Facts, now: float) -> list[str]:
     """Return what `status` lists as differing from the file: the names of settings, plus `guests` if the node doesn't
     serve the guests that it should."""
     drift = list_setting_drift(file, facts)
-    if list_unadopted(file.inventory, facts) or has_hub_drift(file, facts, now):
+    if list_unadopted(file.inventory, facts) or desire_hub(file, facts, now) != read_config(facts).hub:
         return list(dict.fromkeys([*drift, "guests"]))
     return drift
 

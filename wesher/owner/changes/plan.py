@@ -15,13 +15,13 @@ from typing import Final
 
 from wesher.common.findings import Finding, Severity, problem, warning
 from wesher.common.mesh_file.parser import MeshFile, describe_wrong_access, list_wrong_sources
-from wesher.common.node_config.config import NodeConfig, list_exit_guests
+from wesher.common.node_config.config import NodeConfig, list_exit_guests, read_config
 from wesher.common.node_config.narrowing import Spared, narrow
 from wesher.common.policy.grants import Grant, Target
 from wesher.common.policy.method import Method
-from wesher.common.rpc.protocol import Apply, GetPlan
+from wesher.common.rpc.protocol import Apply, Facts, GetPlan
 from wesher.owner.changes import conflicts
-from wesher.owner.changes.desired import desire, leave_out_guests, list_exit_nodes
+from wesher.owner.changes.desired import desire, desire_node, leave_out_guests, list_exit_nodes
 from wesher.owner.changes.keys import KeyDelivery, plan_key_delivery
 from wesher.owner.changes.lockout import Lockout, LockoutCheck
 from wesher.owner.changes.settings import SettingsChange
@@ -29,6 +29,7 @@ from wesher.owner.fleet.drift import predict_settings
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.gateways import read_policy
 from wesher.owner.fleet.guest_routes import describe_missing_routes
+from wesher.owner.fleet.guests import find_expiry_problem
 from wesher.owner.fleet.names import describe_idle_names
 
 IDLE_ASSERTION: Final = "idle assertion"
@@ -46,6 +47,7 @@ class Scope:
     new_nodes       the nodes that the command has just added, with their settings. The plan is then only about the exit
                     nodes filtering their public addresses.
     new_keys        the guest-keys that the command has just made
+    opened          the nodes whose filtering the user has agreed to turn off
     may_fall_back   whether to take access away even if the rest of the change can't be made
     """
 
@@ -54,6 +56,7 @@ class Scope:
     edited_guests: Collection[str] = ()
     new_nodes: Collection[str] = ()
     new_keys: Collection[bytes] = ()
+    opened: Collection[str] = ()
     may_fall_back: bool = True
 
 
@@ -123,10 +126,6 @@ class NodeChange:
         return self.present.hub != self.wanted.hub
 
     @property
-    def changes_exit(self) -> bool:
-        return self.present.exit_filter != self.wanted.exit_filter
-
-    @property
     def keeps_guests(self) -> bool:
         """Whether any guest keeps its tunnel to this node, for another reason than that it is spared."""
         return bool(narrow(self.present, self.wanted, Spared(), self.now).hub.guests)
@@ -178,8 +177,29 @@ class Plan:
     @property
     def changing(self) -> list[str]:
         """The nodes that a rollout changes."""
-        others = [name for name, change in self.changes.items() if change.changes_more_than_settings]
-        return list(dict.fromkeys((*self.settable, *others)))
+        return list(dict.fromkeys((*self.settable, *self.changing_more_than_settings)))
+
+    @property
+    def changing_more_than_settings(self) -> list[str]:
+        return [name for name, change in self.changes.items() if change.changes_more_than_settings]
+
+    def list_left_open(self) -> list[str]:
+        """Return the nodes whose guests may keep access that the file takes away, even at the `interim` target."""
+        names = []
+        for name, change in self.changes.items():
+            # A hub with an expiry problem can't be relied on to cut off its guests when they expire.
+            is_unreliable = change.changes_hub and find_expiry_problem(self.file.inventory, self.fleet.facts[name])
+            if change.spared.guests or change.spared.public_addresses or is_unreliable:
+                names.append(name)
+        return names
+
+    def list_unfinished_parts(self, facts: Facts, now: float) -> list[str]:
+        """Return those parts of a node's `NodeConfig` that the plan changes, and that still aren't as wanted, going by
+        the `facts` that the node has reported after the rollout."""
+        change = self.changes[facts.name.raw]
+        planned = change.present.list_differing_parts(change.wanted)
+        wanted = replace(desire_node(self.file, facts, now), exit_filter=change.wanted.exit_filter)
+        return [part for part in read_config(facts).list_differing_parts(wanted) if part in planned]
 
     def only_forgets(self, guests: Collection[str]) -> bool:
         """Return whether all that the plan does is to delete these guests, and the routes to them, from the nodes'
@@ -214,7 +234,7 @@ class Plan:
             for option, old_text, new_text in review.change.changes:
                 if old_text != before.get_explicit(option.name) or new_text != after.get_explicit(option.name):
                     return False
-        return not any(change.changes_more_than_settings for change in self.changes.values())
+        return not self.changing_more_than_settings
 
 
 def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:

@@ -26,14 +26,19 @@ class Round(Enum):
     CONFIGURE = "applying its new settings"
     ADMIT_GUESTS = "updating its guests"
     ADMIT_EXIT = "updating its exit"
+    FALL_BACK = "taking access away"  # only after a failure; its target is `interim`, from freshly read facts
 
     @property
     def only_narrows(self) -> bool:
-        return self in (Round.WITHDRAW_GUESTS, Round.WITHDRAW_EXIT)
+        return self in (Round.WITHDRAW_GUESTS, Round.WITHDRAW_EXIT, Round.FALL_BACK)
+
+    @property
+    def precedes_settings(self) -> bool:
+        return self in (Round.WITHDRAW_GUESTS, Round.WITHDRAW_EXIT, Round.PREPARE)
 
 
 def list_targets(plan: Plan, change: NodeChange) -> dict[Round, NodeConfig]:
-    """Return what a node should have after each round."""
+    """Return what a node should have after each round of a rollout in which nothing fails."""
     interim = change.interim
     wanted = change.wanted
     if change.is_waiting:  # a new key would cut off every device, so its guests only lose rights
@@ -75,15 +80,20 @@ def _prepare_hub(plan: Plan, change: NodeChange) -> Hub:
 
 
 def list_round_requests(plan: Plan, step: Round) -> dict[str, list[Request]]:
-    """Return the requests of one round, for each node that gets any. Those of CONFIGURE are in the nodes' reviews."""
+    """Return the requests of one round, for each node that gets any."""
     requests_by_node = {}
-    for name, change in plan.changes.items():
-        if not change.changes_more_than_settings:
-            continue
+    for name in plan.settable if step is Round.CONFIGURE else plan.changing_more_than_settings:
+        change = plan.changes[name]
         targets = list_targets(plan, change)
         earlier_targets = dict(zip(targets, (change.present, *targets.values()), strict=False))
+
+        reviewed = None
+        if step is Round.CONFIGURE:
+            reviewed = plan.reviews[name].make_request(may_open=name in plan.scope.opened)
         sealed_key = change.key.sealed if change.key else None
-        if requests := list_requests(plan.fleet.facts[name], earlier_targets[step], targets[step], sealed_key):
+        facts = plan.fleet.facts[name]
+        requests = list_requests(facts, earlier_targets[step], targets[step], reviewed=reviewed, sealed_key=sealed_key)
+        if requests:
             requests_by_node[name] = requests
     return requests_by_node
 

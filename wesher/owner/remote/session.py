@@ -60,7 +60,7 @@ MAX_OPAQUE_LOGINS: Final = 8
 """The same for hosts behind a ProxyCommand. That may log in to a jump host each time, and sshd starts to refuse logins
 at ten."""
 
-_MAX_COMMANDS: Final = 48  # at a time; each takes three file descriptors, and macOS allows 256
+MAX_COMMANDS: Final = 48  # at a time; each takes three file descriptors, and macOS allows 256
 _RETRY_INTERVAL_S: Final = 1.0
 _BUSY_PAUSE_S: Final = 2.0  # for sshd's MaxStartups, which only counts the logins in progress
 _TICKET_RENEWAL_INTERVAL_S: Final = 30.0
@@ -291,7 +291,7 @@ class Session:
     def disconnect(self, keep: Collection[Connection] = ()) -> None:
         """Close all connections, apart from those to `keep`, and those that are borrowed from the user's own ssh."""
         unwanted = [connection for connection in self._connections if connection not in keep]
-        with ThreadPoolExecutor(_MAX_COMMANDS) as pool:
+        with ThreadPoolExecutor(MAX_COMMANDS) as pool:
             list(pool.map(_release, unwanted))
 
     @property
@@ -323,7 +323,7 @@ class Session:
         return True
 
     def each(
-        self, activity: str, work: Callable[[Host], _T], names: Iterable[str] | None = None, limit: int = _MAX_COMMANDS
+        self, activity: str, work: Callable[[Host], _T], names: Iterable[str] | None = None, limit: int = MAX_COMMANDS
     ) -> dict[str, _T]:
         """Call `work` for these hosts, or by default for all, `limit` at a time, and show that as `activity`.
 
@@ -353,7 +353,7 @@ class Session:
         return results[name]
 
     def try_each(
-        self, work: Callable[[Host], _T], names: Iterable[str], limit: int = _MAX_COMMANDS
+        self, work: Callable[[Host], _T], names: Iterable[str], limit: int = MAX_COMMANDS
     ) -> tuple[dict[str, _T], dict[str, HostError]]:
         """Call `work` for these hosts in parallel, and return the results and the failures. Unlike `each`, this shows
         nothing, and sets no host aside."""

@@ -6,24 +6,27 @@ waits for another, or for its agent.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from wesher.common.config.settings import Settings
 from wesher.common.node_config.config import read_config
+from wesher.common.node_config.requests import Request, list_requests
 from wesher.common.policy.method import Method
 from wesher.common.policy.narrowing import check_access_settings, leaves_open
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc import protocol
-from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan
+from wesher.common.rpc.protocol import Apply, Facts, GetPlan
+from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.lockout import LockoutCheck
 from wesher.owner.changes.plan import NodeChange
+from wesher.owner.changes.rounds import Round
 from wesher.owner.changes.settings import SettingsChange
 from wesher.owner.fleet.gateways import list_implied_on
 from wesher.owner.remote.session import check_mesh, read_roots_facts
-from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, InContainer
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError, InContainer
 from wesher.owner.rollout.sending import Sender
 from wesher.owner.survey.review import UNREADABLE_SETTINGS
 
@@ -32,15 +35,18 @@ _MAX_RESTARTS: Final = 8  # at a time
 
 @dataclass(eq=False)
 class Fallback:
-    """Narrows the settings of several nodes: first call `plan`, and then `carry_out`. The `sender` learns the outcome.
+    """Narrows the settings of several nodes: first call `plan`, and then `carry_out`.
 
-    Given a node's facts, `select_wanted` returns all the settings that it should have.
+    select_wanted   given a node's facts, returns all the settings that it should have
+    changes         those of the nodes that can narrow their settings
+    left_open       the nodes that can't, or whose interim settings still allow more than the wanted ones
     """
 
     sender: Sender
     lockout_check: LockoutCheck
     select_wanted: Callable[[Facts], Settings]
     changes: dict[str, SettingsChange] = field(default_factory=dict)
+    left_open: list[str] = field(default_factory=list)
     _restarting: list[str] = field(default_factory=list)  # those that can't make their change in place
 
     def plan(self, nodes: Iterable[Facts]) -> None:
@@ -51,13 +57,13 @@ class Fallback:
             try:
                 change = self._plan_node(node)
             except HostError as error:
-                self.sender.give_up({name: error})
+                self._give_up(name, error)
                 continue
 
             interim = change.interim.settings
             has_implied_rules = bool(list_implied_on(node, Policy.of(interim), inventory))
             if change.spared.admitted or has_implied_rules or leaves_open(interim, change.wanted.settings):
-                self.sender.still_open.append(name)
+                self.left_open.append(name)
             settings_change = SettingsChange.between(change.present.settings, interim).on(node, inventory)
             if settings_change.changes:
                 self.changes[name] = settings_change
@@ -65,52 +71,44 @@ class Fallback:
         # The user must not be offered what a node will refuse.
         reviews, refusals = self.sender.session.try_each(self._ask_for_review, self.changes)
         self._restarting = [name for name, (_, review) in reviews.items() if (review.method or Method.CLOSE).restarts]
-        self.sender.give_up(refusals)
-        for name in refusals:
+        for name, refusal in refusals.items():
+            self._give_up(name, refusal)
             del self.changes[name]
 
     def carry_out(self) -> None:
-        session = self.sender.session
-        activity = "taking access away"
-        terminal.announce(list(self.changes), activity)
-
-        def send(host: Host) -> Done:
-            with terminal.track(host.name, activity):
-                request, review = self._ask_for_review(host)
-                terminal.quote(host.name, review.warnings)
-                return host.ask(request, Done, CHANGE_TIMEOUT_S)
+        def list_fresh_requests(host: Host) -> list[Request]:
+            requests, review = self._ask_for_review(host)
+            terminal.quote(host.name, review.warnings)
+            return requests
 
         in_place = [name for name in self.changes if name not in self._restarting]
-        answers, failures = session.try_each(send, in_place)
-        later_answers, later_failures = session.try_each(send, self._restarting, limit=_MAX_RESTARTS)
+        self.sender.send(Round.FALL_BACK, in_place, list_fresh_requests)
+        self.sender.send(Round.FALL_BACK, self._restarting, list_fresh_requests, limit=_MAX_RESTARTS)
 
-        for name, answer in (answers | later_answers).items():
-            terminal.quote(name, answer.warnings)
-            if answer.needs_restart:  # the new settings are saved, but not yet in force
-                self.sender.still_open.append(name)
-            else:
-                self.sender.narrowed.append(name)
-        self.sender.give_up(failures | later_failures)
+    def _give_up(self, name: str, error: HostError) -> None:
+        self.sender.session.add_failure(name, error)
+        self.left_open.append(name)
 
-    def _ask_for_review(self, host: Host) -> tuple[Apply, protocol.Plan]:
-        """Have the node check its interim settings. Return the request that puts them in force, and the node's answer.
+    def _ask_for_review(self, host: Host) -> tuple[list[Request], protocol.Plan]:
+        """Have the node check its interim settings. Return the requests that put them in force, and the node's answer.
         Raises HostError if the node refuses.
 
         Its settings are read afresh, because older ones could reopen what a colleague has just closed.
         """
         node = read_roots_facts(host)
-        new_values = _list_new_values(self._plan_node(node))
+        change = self._plan_node(node)
 
         # A request stands for all that the mesh file has for the node, so it must also repeat the settings that the
         # node has from the file already, and that aren't changing.
         from_file = {variable: value for variable, value in node.settings if variable in node.from_file}
-        values = tuple((from_file | new_values).items())
+        values = tuple((from_file | _list_new_values(change)).items())
         cut_off = tuple(self.lockout_check.cut_off)  # from --cut-off: the logins that the user is prepared to lose
         logins = self.lockout_check.list_logins(node)
 
         # With the review's digest, the node refuses the request if it would no longer do what was reviewed.
         review = host.ask(GetPlan(values=values, cut_off=cut_off, own_logins=logins), protocol.Plan, TEST_TIMEOUT_S)
-        return Apply(values=values, cut_off=cut_off, own_logins=logins, digest=review.digest or ""), review
+        reviewed = Apply(values=values, cut_off=cut_off, own_logins=logins, digest=review.digest or "")
+        return list_requests(node, change.present, change.interim, reviewed=reviewed), review
 
     def _plan_node(self, node: Facts) -> NodeChange:
         """Return the node's change of settings. Raises HostError if the interim ones would cut off one of our logins,
@@ -146,6 +144,25 @@ class Fallback:
                 f"it runs in containers; to take access away, recreate both of wesher's with: {variables}"
             )
         return change
+
+
+def describe_outcome(narrowed: Mapping[str, bool], left_open: Collection[str]) -> str:
+    """Return a summary for a command that couldn't make its whole change: the nodes on which it has taken access away
+    all the same, and those on which some may still be open. It is "" if there are neither.
+
+    `narrowed` is the sender's result. The nodes in `left_open` may allow too much even if they have reached their
+    targets.
+    """
+    missed = [name for name, has_reached in narrowed.items() if not has_reached]
+    still_open = list(dict.fromkeys((*left_open, *missed)))
+    closed = [name for name in narrowed if name not in still_open]
+
+    lines = []
+    if closed:
+        lines.append(f"Access has been taken away on {abbreviate_list(closed, 20)} all the same.")
+    if still_open:
+        lines.append(f"Whatever should be closed on {abbreviate_list(still_open, 20)} may STILL be open.")
+    return "\n".join(lines)
 
 
 def _list_new_values(change: NodeChange) -> dict[str, str]:

@@ -34,7 +34,7 @@ from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project
 from wesher.owner.remote.session import Session, check_mesh
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
-from wesher.owner.rollout.fallback import Fallback
+from wesher.owner.rollout.fallback import Fallback, describe_outcome
 from wesher.owner.rollout.sending import Sender
 from wesher.owner.survey.confirmations import Confirmations
 from wesher.owner.survey.survey import add_paths
@@ -238,8 +238,12 @@ class GuestRevocation:
         fallback.carry_out()
 
         # A node without access rules lets everyone in, so we can't claim that it has taken access away.
-        sender.narrowed = [name for name in sender.narrowed if fallback.changes[name].after.is_filtering]
-        terminal.say(*sender.describe_outcome().splitlines())
+        narrowed = {
+            name: has_reached
+            for name, has_reached in sender.narrowed.items()
+            if not has_reached or fallback.changes[name].after.is_filtering
+        }
+        terminal.say(*describe_outcome(narrowed, fallback.left_open).splitlines())
 
 
 def require_cut_off(unconfirmed: Sequence[ServedGuest]) -> None:

@@ -9,35 +9,33 @@ If the plan has an obstacle, or a node fails on the way, the rollout falls back 
 which only takes access away, and fails afterwards. It *may fall back* unless its command rules that out, as `guest add`
 does.
 
-The *chosen* nodes are the selected ones that have a login. An *exit* is a hub that carries its guests' Internet
-traffic, and has a filter that limits what they reach at the nodes' public addresses.
+The *chosen* nodes are the selected ones that have a login.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NoReturn
 
 from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
-from wesher.common.node_config.config import read_config
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.changes.desired import has_hub_drift
 from wesher.owner.changes.lockout import LockoutCheck
 from wesher.owner.changes.plan import Plan, Scope
 from wesher.owner.changes.rounds import Round
 from wesher.owner.fleet.census import describe_unlisted
 from wesher.owner.fleet.drift import predict_settings
-from wesher.owner.fleet.guests import find_expiry_problem, list_deleted, list_in_file
+from wesher.owner.fleet.guests import list_deleted, list_in_file
 from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote.session import Session
-from wesher.owner.rollout.fallback import Fallback
+from wesher.owner.rollout.fallback import Fallback, describe_outcome
 from wesher.owner.rollout.guest_keys import GuestKeys
 from wesher.owner.rollout.opening import confirm_opening, confirm_opening_to_guests
 from wesher.owner.rollout.sending import Sender
@@ -53,7 +51,6 @@ class Rollout:
     """Brings the selected nodes into line with a mesh file. `prepare` and `prepare_edit` create one.
 
     keys        the private guest-keys, for the hubs that lack theirs
-    applied     the nodes that have got their new settings so far, and haven't rolled back
     facts       what each node has last said about itself
     """
 
@@ -63,8 +60,12 @@ class Rollout:
         self.plan = plan
         self.keys = keys
         self._sender = Sender(session)
-        self.applied: list[str] = []
         self.facts: Mapping[str, Facts] = plan.fleet.facts
+
+    @property
+    def applied(self) -> Collection[str]:
+        """The nodes that have got their new settings so far, and haven't rolled back."""
+        return self._sender.configured.keys()
 
     @classmethod
     def prepare(
@@ -192,9 +193,8 @@ class Rollout:
         """
         session = self.session
         sender = self._sender
-        plan = self.plan = self.keys.seal_for_hubs(self.plan)  # this may take the user's passphrase
-        hubs = [name for name, change in plan.changes.items() if change.changes_hub]
-        exits = [name for name, change in plan.changes.items() if change.changes_exit]
+        plan = replace(self.plan, scope=replace(self.plan.scope, opened=opened))
+        plan = self.plan = self.keys.seal_for_hubs(plan)  # this may take the user's passphrase
         sender.record_guests(plan)
 
         # First, the guests lose the rights that the file no longer gives them.
@@ -202,10 +202,9 @@ class Rollout:
 
         # Second, the nodes get their new settings. If that fails, we may still apply the part that takes access away.
         try:
-            session.require(hubs, "a guest may still have its tunnel")
-            session.require(exits, "an exit may still let too much through")
+            session.require(plan.changing_more_than_settings, "a guest may still have access that it should lose")
             sender.send_round(plan, Round.PREPARE)
-            Trials(session, plan, opened, self.applied).run()
+            Trials(session, sender, plan).run()
         except CommandError as error:
             if plan.scope.may_fall_back:
                 self._fall_back_and_raise(error, self._plan_fallback())
@@ -216,18 +215,18 @@ class Rollout:
         self.keys.erase_inherited(plan)
         sender.send_round(plan, Round.ADMIT_EXIT)
 
-        # Last, read the changed nodes again, and see that they have what they were sent. `require_match` does that for
-        # the settings.
-        self.facts = {**self.facts, **read_all_facts(session, plan.file.inventory, plan.changing)}
-        session.require(hubs, "the guests could not be checked")
+        # Last, read the changed nodes again, and see that they have what they were sent. If one that has only got new
+        # settings doesn't answer, that is left to `require_match`, so that `guest add` can first show its result.
+        fresh_facts = read_all_facts(session, plan.file.inventory, plan.changing)
+        self.facts = {**self.facts, **fresh_facts}
+        session.require(plan.changing_more_than_settings, "the guests could not be checked")
         if waiting := plan_view.describe_waiting(plan):
             raise CommandError(f"the rest is applied, but {waiting[0]}")
-        session.require(exits, "the exits could not be checked")
-        for name, change in plan.changes.items():
-            if change.changes_hub and has_hub_drift(plan.file, self.facts[name], clock.wall()):
-                raise CommandError(f"the guests of {name} still differ from the file; see: wesher-owner plan")
-            if change.changes_exit and read_config(self.facts[name]).exit_filter != change.wanted.exit_filter:
-                raise CommandError(f"the exit of {name} still differs from the file; see: wesher-owner plan")
+        for name, facts in fresh_facts.items():
+            for part in plan.list_unfinished_parts(facts, clock.wall()):
+                # A node that systemd doesn't run has only saved its settings, and has told the user to restart it.
+                if part != "settings" or sender.configured.get(name):
+                    raise CommandError(f"{plan_view.STILL_DIFFERING[part].format(name)}; see: wesher-owner plan")
 
     def show_members(self, *, on_stderr: bool) -> None:
         """Show how the members without a login compare with the file."""
@@ -253,16 +252,8 @@ class Rollout:
 
     def _withdraw(self) -> None:
         """Have the hubs and exit nodes take from the guests whatever the file doesn't give them."""
-        plan = self.plan
-        for name, change in plan.changes.items():
-            # A hub with an expiry problem can't be relied on to cut off its guests when they expire.
-            is_unreliable = change.changes_hub and find_expiry_problem(plan.file.inventory, plan.fleet.facts[name])
-            if change.spared.guests or change.spared.public_addresses or is_unreliable:
-                self._sender.still_open.append(name)
-
-        for step in Round:
-            if step.only_narrows:
-                self._sender.send_round(plan, step)
+        self._sender.send_round(self.plan, Round.WITHDRAW_GUESTS)
+        self._sender.send_round(self.plan, Round.WITHDRAW_EXIT)
 
     def _offer_fallback_and_raise(self, error: CommandError, *, yes: bool) -> NoReturn:
         """Offer to apply just the parts of the file that take access away, if this rollout may fall back.
@@ -306,14 +297,14 @@ class Rollout:
         fallback.carry_out()
 
         # We can't change a node that hasn't answered, or a member without a login, so either may still allow too much.
-        self._sender.still_open += [name for name in self.selection.chosen if name not in self.facts]
+        silent = [name for name in self.selection.chosen if name not in self.facts]
         # A member fails if it differs from the file, or is online but hasn't answered.
         failing_members = [state.label for state in self.plan.fleet.members if state.is_failure]
         if failing_members:
             self.show_members(on_stderr=True)
-        self._sender.still_open += failing_members
 
-        error.add_note(self._sender.describe_outcome())
+        left_open = [*self.plan.list_left_open(), *fallback.left_open, *silent, *failing_members]
+        error.add_note(describe_outcome(self._sender.narrowed, left_open))
         raise error
 
 

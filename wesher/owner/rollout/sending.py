@@ -1,34 +1,34 @@
-"""Bring nodes to their targets, and keep track of where access has been taken away and where it may still be open.
+"""Bring nodes to their targets, and keep track of which have reached them.
 
-The targets are those of a rollout's rounds (changes/rounds.py). Settings take other ways, since a node has to review
-them first: trials.py sends the wanted ones, and fallback.py the interim ones after a failure.
+The targets are those of a rollout's rounds (changes/rounds.py), and `list_requests` says what each takes. This is the
+only code that sends those requests.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
+from wesher.common.node_config.requests import Request
 from wesher.common.rpc.protocol import Done
-from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.plan import Plan
 from wesher.owner.changes.rounds import Round, list_record_requests, list_round_requests
-from wesher.owner.remote.session import Session
-from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError
+from wesher.owner.remote.session import MAX_COMMANDS, Session
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host
 
 
 @dataclass(eq=False)
 class Sender:
     """Sends the nodes of a session their requests. A node that fails is set aside there.
 
-    narrowed     the nodes that have taken some access away
-    still_open   the nodes that may allow more than they should, even if they are among the `narrowed` ones too
+    narrowed     for each node that was asked to take access away, whether it has reached all those targets
+    configured   for each node that has accepted its wanted settings, whether they are in force, and not only saved
     """
 
     session: Session
-    narrowed: list[str] = field(default_factory=list)
-    still_open: list[str] = field(default_factory=list)
+    narrowed: dict[str, bool] = field(default_factory=dict)
+    configured: dict[str, bool] = field(default_factory=dict)
 
     def record_guests(self, plan: Plan) -> None:
         """Have each node add the file's guests, and any revocations that it has missed, to its record of guests.
@@ -47,46 +47,46 @@ class Sender:
             terminal.quote(name, error.lines)
 
     def send_round(self, plan: Plan, step: Round) -> None:
-        """Bring all nodes to their targets for this round, at the same time.
-
-        A round that only takes access away also goes to the nodes that have failed before, and never raises. Any other
-        raises CommandError unless each of its nodes has reached the target.
-        """
+        """Bring all nodes to their targets for this round, at the same time. Unless the round only takes access away,
+        raise CommandError if one of its nodes has failed."""
         requests = list_round_requests(plan, step)
+        self.send(step, requests, lambda host: requests[host.name])
+        if not step.only_narrows:
+            self.session.require(requests, "stopped")
 
-        def send(host: Host) -> list[str]:
-            with terminal.track(host.name, step.value):
-                answers = [host.ask(request, Done, CHANGE_TIMEOUT_S) for request in requests[host.name]]
-            return [warning for answer in answers for warning in answer.warnings]
+    def send(
+        self,
+        step: Round,
+        names: Iterable[str],
+        list_for: Callable[[Host], Sequence[Request]],
+        *,
+        limit: int = MAX_COMMANDS,
+        activity: str = "",
+    ) -> None:
+        """Bring these nodes to their targets for a round, `limit` at a time, and show that as `activity`, or by default
+        in the round's own words. A node that has failed before is skipped, unless the round only takes access away.
 
-        names = [name for name in requests if step.only_narrows or name not in self.session.failures]
-        terminal.announce(names, step.value)
-        warnings_by_node, failures = self.session.try_each(send, names)
-        if step.only_narrows:
-            self.narrowed += warnings_by_node
-            self.give_up(failures)
-            return
+        `list_for` returns a node's requests just before they are sent, and may raise HostError.
+        """
+        session = self.session
+        activity = activity or step.value
+        names = [name for name in names if step.only_narrows or name not in session.failures]
+        terminal.announce(names, activity)
 
-        self.session.failures |= failures
-        self.session.require(requests, "stopped")
-        if step is not Round.PREPARE:  # until then, a warning may be about settings that are yet to change
-            for name, warnings in warnings_by_node.items():
-                terminal.quote(name, warnings)
+        def send_requests(host: Host) -> list[Done]:
+            with terminal.track(host.name, activity):
+                return [host.ask(request, Done, CHANGE_TIMEOUT_S) for request in list_for(host)]
 
-    def describe_outcome(self) -> str:
-        """Return a summary for a command that couldn't make its whole change: the nodes on which it has taken access
-        away all the same, and those on which some may still be open. It is "" if there are neither."""
-        still_open = list(dict.fromkeys(self.still_open))
-        closed = [name for name in dict.fromkeys(self.narrowed) if name not in still_open]
-        lines = []
-        if closed:
-            lines.append(f"Access has been taken away on {abbreviate_list(closed, 20)} all the same.")
-        if still_open:
-            lines.append(f"Whatever should be closed on {abbreviate_list(still_open, 20)} may STILL be open.")
-        return "\n".join(lines)
+        answers_by_node, failures = session.try_each(send_requests, names, limit)
+        for name in names:
+            answers = answers_by_node.get(name, [])
+            has_reached = name not in failures and not any(answer.needs_restart for answer in answers)
+            if step.only_narrows:
+                self.narrowed[name] = has_reached and self.narrowed.get(name, True)
+            if name in failures:
+                session.add_failure(name, failures[name])
+            elif step is Round.CONFIGURE:
+                self.configured[name] = has_reached
 
-    def give_up(self, failures: Mapping[str, HostError]) -> None:
-        """Set aside nodes that have failed to take access away."""
-        for name, error in failures.items():
-            self.session.add_failure(name, error)
-            self.still_open.append(name)
+            if not step.precedes_settings:  # until then, a warning may be about settings that are yet to change
+                terminal.quote(name, [warning for answer in answers for warning in answer.warnings])

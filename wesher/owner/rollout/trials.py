@@ -1,4 +1,4 @@
-"""Give the nodes their settings.
+"""The turns in which the nodes get their settings, and the tests of their tunnels.
 
 The nodes that take theirs without a restart can't lose a tunnel, so they go first and all at once, and nothing is
 tested. The others go in turns. Each tries its settings, and rolls back by itself if they cut it off.
@@ -6,34 +6,36 @@ tested. The others go in turns. Each tries its settings, and rolls back by itsel
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import groupby
 
+from wesher.common.node_config.requests import Request
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Done
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.plan import Plan
-from wesher.owner.changes.rounds import Round
+from wesher.owner.changes.rounds import Round, list_round_requests
 from wesher.owner.changes.turns import TURN_SIZES, choose_turn, list_redundant_groups
 from wesher.owner.fleet.guests import drop_guest_nets
 from wesher.owner.remote.session import Session
-from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, Unreachable
+from wesher.owner.remote.ssh import Unreachable
+from wesher.owner.rollout.sending import Sender
 from wesher.owner.rollout.tunnels import MAX_RETRIES, TunnelWatch, reporting_losses
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Trials:
-    """Carries out the settings of a plan.
-
-    `may_open` are the nodes whose filtering may be turned off. Each node that keeps its settings is added to `applied`.
-    """
+    """Decides when the `sender` brings each node of a plan to its target for the round CONFIGURE."""
 
     session: Session
+    sender: Sender
     plan: Plan
-    may_open: Collection[str]
-    applied: list[str]
+
+    @cached_property
+    def _requests(self) -> Mapping[str, Sequence[Request]]:
+        return list_round_requests(self.plan, Round.CONFIGURE)
 
     def run(self) -> None:
         """Change the nodes. Raises CommandError as soon as one has failed, or a turn has broken a tunnel."""
@@ -85,7 +87,7 @@ class Trials:
         (`losses`), the failed nodes get the settings again.
         """
         self._send_settings(turn)
-        losses = watch.await_recovery(turn, changed=self.applied)
+        losses = watch.await_recovery(turn, changed=self.sender.configured)
 
         for _ in range(MAX_RETRIES):
             failed = [name for name in turn if name in self.session.failures]
@@ -94,7 +96,7 @@ class Trials:
             for name in failed:
                 del self.session.failures[name]
             self._send_settings(failed)
-            losses = watch.await_recovery(turn, changed=self.applied)
+            losses = watch.await_recovery(turn, changed=self.sender.configured)
 
         with reporting_losses(losses):  # if this raises, also show which tunnels were lost
             self.session.require(turn, "apply has stopped")
@@ -105,23 +107,18 @@ class Trials:
                 )
 
     def _send_settings(self, names: Sequence[str], activity: str = "trying its new settings") -> None:
-        """Send these nodes their new settings. One that fails is set aside in the session.
+        """Have these nodes sent their new settings. One that fails is set aside in the session.
 
         Raises CommandError if we lose the connection to a node, because we then don't know which settings it has.
         """
-
-        def change(host: Host) -> Done:
-            request = self.plan.reviews[host.name].make_request(may_open=host.name in self.may_open)
-            return host.ask(request, Done, CHANGE_TIMEOUT_S)
-
         # A lasting `wesher rpc` has its file descriptors already. Other hosts need more while they work.
         are_all_lasting = all(self.session.hosts[name].keeps_rpc for name in names)
         limit = len(names) if are_all_lasting else max(TURN_SIZES)
 
         with terminal.noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
-            for name, done in self.session.each(activity, change, names, limit).items():
-                self.applied.append(name)
-                terminal.quote(name, done.warnings)
+            self.sender.send(
+                Round.CONFIGURE, names, lambda host: self._requests[host.name], limit=limit, activity=activity
+            )
 
             lost = [name for name in names if isinstance(self.session.failures.get(name), Unreachable)]
             if lost:

@@ -33,6 +33,13 @@ _METHODS: Final = {
     Method.TRIAL: "Changed in turns, with a restart",
 }
 
+STILL_DIFFERING: Final = {
+    "settings": "the settings of {} still differ from the file",
+    "hub": "the guests of {} still differ from the file",
+    "exit_filter": "the exit of {} still differs from the file",
+}
+"""For each part of a `NodeConfig`, the error about a node that has answered "done", and doesn't have that part."""
+
 
 def show_findings(plan: Plan, chosen: Collection[str]) -> None:
     """Show the plan's warnings, and how the mesh file can adopt guests that were added by hand on `chosen` nodes.
