@@ -1,6 +1,7 @@
 """A node's settings, the guests that it serves for the mesh file, and the filter of their exit.
 
-A guest that was added on the node by hand is no part of this: the file neither restricts it nor cuts it off.
+A guest that was added on the node by hand is no part of this: the file neither narrows its rights nor cuts it off. Only
+this module tells the two kinds apart in a node's facts.
 """
 
 from __future__ import annotations
@@ -83,6 +84,11 @@ def read_config(facts: Facts) -> NodeConfig:
 def list_added_by_hand(facts: Facts) -> list[Guest]:
     """Return the guests that `read_config` leaves out. Other nodes take each of them for this node."""
     return [guest for guest in facts.guests if not guest.is_from_file]
+
+
+def has_interface_by_hand(facts: Facts) -> bool:
+    """Return whether the node's interface for guests was set up by hand, so that `read_config` leaves it out too."""
+    return facts.guest_interface is not None and not facts.guest_interface.is_from_file
 
 
 def list_exit_guests(*configs: NodeConfig) -> list[str]:

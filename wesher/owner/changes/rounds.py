@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 from enum import Enum
 
-from wesher.common.node_config.config import Hub, NodeConfig
+from wesher.common.node_config.config import Hub, NodeConfig, has_interface_by_hand
 from wesher.common.node_config.requests import Request, list_requests
 from wesher.common.rpc.protocol import RememberGuests, RetireGuests
 from wesher.owner.changes.plan import NodeChange, Plan
@@ -62,8 +62,9 @@ def _prepare_hub(plan: Plan, change: NodeChange) -> Hub:
     or stopped. An interface that was set up by hand is left alone."""
     interim = change.interim.hub
     wanted = change.wanted.hub
-    interface = plan.fleet.facts[change.name].guest_interface
-    if not change.changes_hub or (interface and not interface.is_from_file):
+    facts = plan.fleet.facts[change.name]
+    interface = facts.guest_interface
+    if not change.changes_hub or has_interface_by_hand(facts):
         return interim
 
     if wanted.net is None:

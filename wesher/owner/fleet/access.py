@@ -29,7 +29,7 @@ class Admission(NamedTuple):
     guests: Sequence[ServedGuest]
 
 
-def identify_guest(served: ServedGuest, node: str, policy: Policy) -> Source | None:
+def identify_guest(served: ServedGuest, node: str, policy: Policy, *, is_added_by_hand: bool) -> Source | None:
     """Return the source that the rules of `node` see in a guest's packets: the guest itself, or its hub.
 
     Return None if the node, with this `policy`, accepts no packet from that guest at all.
@@ -39,7 +39,7 @@ def identify_guest(served: ServedGuest, node: str, policy: Policy) -> Source | N
         return None
     if hub == node:
         return FromGuest(guest.name.raw)
-    if not guest.is_from_file or guest.address is None:  # it was added by hand, so its hub masquerades it
+    if is_added_by_hand or guest.address is None:  # its hub masquerades it
         return FromNode(hub)
     return policy.identify(guest.address, via=hub)
 
@@ -85,6 +85,11 @@ class Access:
             names += list_unsigned_names(node.unsigned)
         return NameIndex(sorted(names))
 
+    def identify(self, served: ServedGuest, node: str, policy: Policy) -> Source | None:
+        """Like `identify_guest`, for one of the fleet's guests."""
+        is_added_by_hand = served.guest in self._fleet.added_by_hand[served.via]
+        return identify_guest(served, node, policy, is_added_by_hand=is_added_by_hand)
+
     def list_admissions(self, node: str, policy: Policy) -> Sequence[Admission]:
         """Return the nodes and guests that each grant admits, on a `node` with this `policy`.
 
@@ -102,7 +107,7 @@ class Access:
         # is that hub.
         guests_by_source: dict[Source, list[ServedGuest]] = {}
         for served in self._list_candidates(node, policy):
-            if source := identify_guest(served, node, policy):
+            if source := self.identify(served, node, policy):
                 guests_by_source.setdefault(source, []).append(served)
 
         # These two have one item for each of the policy's grants, in the same order.
@@ -132,16 +137,22 @@ class Access:
     @cached_property
     def _masqueraded_guests(self) -> Sequence[ServedGuest]:
         """The guests that were added by hand. Their packets come from their hub's address."""
-        return [served for served in self._fleet.guests if not served.guest.is_from_file or not served.guest.address]
+        fleet = self._fleet
+        return [
+            ServedGuest(hub, guest)
+            for hub, guest in fleet.guests
+            if guest in fleet.added_by_hand[hub] or not guest.address
+        ]
 
     @cached_property
     def _guests_by_address(self) -> Mapping[Address, Sequence[ServedGuest]]:
         """The guests whose packets keep their own source address, by that address. Each value is a list, because two
         hubs may report guests with the same address."""
         guests: dict[Address, list[ServedGuest]] = {}
-        for served in self._fleet.guests:
-            if served.guest.is_from_file and served.guest.address:
-                guests.setdefault(served.guest.address, []).append(served)
+        for hub, config in self._fleet.configs.items():
+            for guest in config.hub.guests:
+                if guest.address:
+                    guests.setdefault(guest.address, []).append(ServedGuest(hub, guest))
         return guests
 
     def lacks_route(self, source: str, gateway: str, subnet: Network) -> bool:

@@ -17,7 +17,7 @@ from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.node_config.config import NodeConfig, list_added_by_hand, read_config
 from wesher.common.policy.policy import Policy
-from wesher.common.rpc.protocol import Facts, Health, Member, Running
+from wesher.common.rpc.protocol import Facts, Guest, Health, Member, Running
 from wesher.common.wording.text import Name
 from wesher.owner.fleet import census
 from wesher.owner.fleet.endpoints import EndpointCheck
@@ -191,9 +191,9 @@ class Fleet:
         return {name: read_config(node) for name, node in self.facts.items()}
 
     @cached_property
-    def added_by_hand(self) -> Sequence[ServedGuest]:
-        """Those of the `guests` that are in none of the `configs`."""
-        return [ServedGuest(name, guest) for name, node in self.facts.items() for guest in list_added_by_hand(node)]
+    def added_by_hand(self) -> Mapping[str, Sequence[Guest]]:
+        """For each node that has answered, the guests that it serves besides those in its entry of `configs`."""
+        return {name: list_added_by_hand(node) for name, node in self.facts.items()}
 
     @cached_property
     def guest_history(self) -> GuestHistory:
@@ -203,7 +203,7 @@ class Fleet:
         """Return whether this is the guest's only hub, or the only one of its two that may work."""
         entry = self.inventory.guests.get(guest)
         if entry is None:  # it was added by hand, or else it is on its way out
-            return (hub, guest) in self._names_added_by_hand
+            return any(served.name.raw == guest for served in self.added_by_hand.get(hub, ()))
         if self.guest_history.find_witness(entry):  # it is revoked
             return False
         if len(entry.tunnels) == 1:
@@ -217,10 +217,6 @@ class Fleet:
         has_dead_endpoint = check is not None and check.is_failure
         is_unserved = tunnel.via in self.facts and (tunnel.via, tunnel.public_key) not in self._served_keys
         return tunnel.via in self.down or has_dead_endpoint or is_unserved
-
-    @cached_property
-    def _names_added_by_hand(self) -> Collection[tuple[str, str]]:
-        return {(via, guest.name.raw) for via, guest in self.added_by_hand}
 
     @cached_property
     def _served_keys(self) -> Collection[tuple[str, bytes | None]]:

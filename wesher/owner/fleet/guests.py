@@ -12,7 +12,7 @@ from privhelper.bounds import Network
 from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
-from wesher.common.node_config.config import Hub, list_added_by_hand
+from wesher.common.node_config.config import Hub, list_added_by_hand, read_config
 from wesher.common.rpc.protocol import Facts, Guest
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name, abbreviate_list, format_duration
@@ -154,10 +154,10 @@ def find_heir(inventory: Inventory, node: Facts) -> str:
     A hub is replaced by giving its guest-key, the WireGuard key by which the devices know it, to another node in the
     file.
     """
-    interface = node.guest_interface
-    if interface is None or not interface.is_from_file:
+    key = read_config(node).hub.key
+    if key is None:
         return ""
     for name, guest_net in inventory.guest_nets.items():
-        if guest_net.key == interface.public_key and name != node.name.raw:
+        if guest_net.key == key and name != node.name.raw:
             return name
     return ""

@@ -146,7 +146,7 @@ class AccessView:
         self._access = Access(fleet)
         self._groups = GroupNames(fleet.inventory)
         self._selected_guests = [served for served in fleet.guests if self._patterns.find(served.guest.name.raw)]
-        self._exits = ExitView(fleet.facts, self._selected_guests)
+        self._exits = ExitView(fleet, self._selected_guests)
 
         self._destinations: list[Destination] = []
         self._permissions: list[Permission] = []

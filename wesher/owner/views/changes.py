@@ -14,7 +14,7 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import describe_term, has_expired, is_extended
 from wesher.common.config.ports import ALL_TRAFFIC
 from wesher.common.mesh_file.parser import MeshFile
-from wesher.common.node_config.config import Hub, NodeConfig
+from wesher.common.node_config.config import Hub, NodeConfig, has_interface_by_hand
 from wesher.common.node_config.narrowing import is_overdue
 from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.rpc.protocol import Facts, Guest
@@ -95,7 +95,7 @@ def describe_hub_change(
             yield GuestChange(node, name, text)
             continue
 
-        for difference in _compare(old, new):
+        for difference in _compare(old, new, is_adopted=new.public_key not in files_guests):
             yield GuestChange(node, name, *difference)
         if has_expiry_problem and is_overdue(old, new, change.now):
             yield GuestChange(node, name, "should have expired, and is cut off")
@@ -120,7 +120,7 @@ def _compare_interface(file: MeshFile, facts: Facts, change: NodeChange) -> _Dif
 
     if not present.is_up:
         return _Difference(f"serves {place} again")
-    if not present.is_from_file:  # it was set up by hand, and the file now takes it over
+    if has_interface_by_hand(facts):
         return _Difference(f"serves {place} from the file")
     if address := find_unblocked_address(facts, wanted.host):
         return _Difference(f"restricts its exit for its new address, {address}")
@@ -155,9 +155,9 @@ def _describe_admission(new: Guest, now: float, *, is_returning: bool) -> str:
     return text
 
 
-def _compare(old: Guest, new: Guest) -> Iterator[_Difference]:
+def _compare(old: Guest, new: Guest, *, is_adopted: bool = False) -> Iterator[_Difference]:
     """Yield each difference between a guest as its hub serves it, and as the file wants it."""
-    if not old.is_from_file:
+    if is_adopted:
         yield _Difference("is adopted, and loses the rights of its serving node")
     if old.name != new.name:
         yield _Difference(f"is the device that was called {old.name}")

@@ -7,15 +7,16 @@ the filters that are in force.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from wesher.common.config.ports import ALL_TRAFFIC, Ports
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.policy.exit_filter import ExitFilter
-from wesher.common.rpc.protocol import Facts, Guest
+from wesher.common.rpc.protocol import Guest
 from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.guests import ServedGuest
 
 
@@ -35,10 +36,9 @@ class ExitAccess(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ExitView:
-    """Describes what the `guests` reach through their exits, and ignores those that have none. `facts` must include
-    their hubs."""
+    """Describes what some `guests` of a fleet reach through their exits, and ignores those that have none."""
 
-    facts: Mapping[str, Facts]
+    fleet: Fleet
     guests: Sequence[ServedGuest]
 
     def _group_by_hub(self) -> dict[str, list[Guest]]:
@@ -52,10 +52,8 @@ class ExitView:
     def _get_filter(self, hub: str) -> ExitFilter:
         """Return the filter that is in force on the hub. It is empty if the hub's guests aren't managed by the mesh
         file, since the filter doesn't apply then."""
-        node = self.facts[hub]
-        if node.exit_filter and node.guest_interface and node.guest_interface.is_from_file:
-            return node.exit_filter
-        return ExitFilter()
+        config = self.fleet.configs[hub]
+        return ExitFilter() if config.hub.key is None else config.exit_filter
 
     def list_access(self, nodes: Collection[str], asked_ports: Ports = ALL_TRAFFIC) -> Iterator[ExitAccess]:
         """Yield which of the `asked_ports` the guests can reach at each public address of the `nodes` that a hub
@@ -115,7 +113,7 @@ class ExitView:
             if unfiltered:
                 yield (
                     f"It filters no public address of {abbreviate_list([Name(node) for node in unfiltered])}, so a "
-                    f"firewall there that trusts {hub} lets these guests in too. {_suggest_fix(guests)}"
+                    f"firewall there that trusts {hub} lets these guests in too. {self._suggest_fix(hub, guests)}"
                 )
 
             exit_filter = self._get_filter(hub)
@@ -126,10 +124,9 @@ class ExitView:
                 places = abbreviate_list([descriptions[address] for address in former_addresses])
                 yield f"It also filters {places}. To release a former address, run: wesher-owner apply --open ADDRESS"
 
-
-def _suggest_fix(guests: Sequence[Guest]) -> str:
-    """Return the sentence that follows a note that the hub of these guests filters no public address of some node. It
-    says how to get that address into the filter."""
-    if not all(guest.is_from_file for guest in guests):  # the filter only applies to guests that the file manages
-        return "To change that, adopt the guests as `wesher-owner plan` describes."
-    return "If `wesher-owner apply` finds none, add public-addresses to that node's section."
+    def _suggest_fix(self, hub: str, guests: Sequence[Guest]) -> str:
+        """Return the sentence that follows a note that the hub of these guests filters no public address of some node.
+        It says how to get that address into the filter."""
+        if any(guest in self.fleet.added_by_hand[hub] for guest in guests):  # the filter only applies to the file's
+            return "To change that, adopt the guests as `wesher-owner plan` describes."
+        return "If `wesher-owner apply` finds none, add public-addresses to that node's section."

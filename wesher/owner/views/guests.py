@@ -96,7 +96,7 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
         for guest in facts.guests:
             if guest.public_key in revoked_keys:
                 verdict = "revoked"
-            elif not guest.is_from_file:
+            elif guest in fleet.added_by_hand[hub]:
                 verdict = "added by hand"
             elif guest.name.raw not in inventory.guests:
                 verdict = "not in the file"

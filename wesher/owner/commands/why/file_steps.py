@@ -178,7 +178,7 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
     seen_as: Source | None = source
     if question.guest is not None and question.tunnel is not None:
         served = ServedGuest(question.tunnel.via, to_guest(source_name, question.guest, question.tunnel))
-        seen_as = identify_guest(served, name.raw, policy)
+        seen_as = identify_guest(served, name.raw, policy, is_added_by_hand=False)
 
     # The first two branches find a broken step. Its fix is to edit the file if that is at fault, or else to apply it.
     if not policy.allows(source, target):

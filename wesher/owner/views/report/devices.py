@@ -83,6 +83,7 @@ class Device:
     guests: list[Device] = field(default_factory=list)
     server: Device | None = None
     served: Guest | None = None  # None if only the file has this guest
+    is_added_by_hand: bool = False
     twin: Device | None = None  # the same guest behind its other hub
     notes: list[str] = field(default_factory=list)
 
@@ -263,8 +264,8 @@ class Mesh:
             if name in served_guests:
                 guest.served = served_guests[name]
                 guest.address = guest.served.address
-                if not guest.served.is_from_file:
-                    # Somebody has added it on the node by hand. The file's groups don't apply, even if its name fits.
+                guest.is_added_by_hand = guest.served in self.fleet.added_by_hand[node.name]
+                if guest.is_added_by_hand:  # the file's groups don't apply, even if its name fits
                     guest.groups.clear()
             else:
                 guest.address = file_guests[name].get_tunnel(node.name).address

@@ -20,7 +20,7 @@ from privhelper.bounds import Network
 from wesher.common.config.ports import NO_PORTS, Ports
 from wesher.common.policy.grants import FromNode, Source, Target, contains
 from wesher.common.policy.policy import Policy
-from wesher.owner.fleet.access import Access, identify_guest, locate
+from wesher.owner.fleet.access import Access, locate
 from wesher.owner.fleet.fleet import NodeState
 from wesher.owner.views.report.devices import Device, Mesh, group_by
 
@@ -227,7 +227,7 @@ class Matrix:
                 if name in self._mesh.nodes:
                     sources[self._mesh.nodes[name]] = FromNode(name)
             for served in admission.guests:
-                source = identify_guest(served, node, policy)
+                source = self._access.identify(served, node, policy)
                 guest = self._served_guests.get((served.via, served.guest.name.raw))
                 if source and guest and served.guest.reach in covering_reaches:
                     sources[guest] = source
