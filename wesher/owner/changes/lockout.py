@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from privhelper.bounds import Address
@@ -86,6 +87,14 @@ class LockoutCheck:
         """Return the logins that a node should protect when it reviews its settings. It knows more than we do about
         their sources, such as the name of a node that a token has admitted."""
         logins = list(self._observed_logins)
+
+        # Our login to a gateway may take another path than one that passes through it, from a jump host.
+        logins += self._jumps_by_target.get(None, ())
+        if subnets := node.saved_settings.list_subnets("routes"):
+            for target, jumps in self._jumps_by_target.items():
+                if target and covers(subnets, target):
+                    logins += jumps
+
         if reported := self.fleet.reported_paths.get(node.name.raw):
             logins.append(OwnLogin(source=reported.source, port=reported.port))
         return tuple(dict.fromkeys(logins))
@@ -93,6 +102,22 @@ class LockoutCheck:
     @cached_property
     def _observed_logins(self) -> Collection[OwnLogin]:
         return dict.fromkeys(OwnLogin(source=path.source, port=path.port) for path in self.fleet.login_paths)
+
+    @cached_property
+    def _jumps_by_target(self) -> Mapping[Address | None, Collection[OwnLogin]]:
+        """The logins that go on from a jump host that is a node, by the addresses that they go to. Those to an overlay
+        address, or to a name that only the jump host can resolve, are under None."""
+        addresses = {name: address for address, name in self._node_names.items()}
+        logins: dict[Address | None, list[OwnLogin]] = {}
+        for jump in self.fleet.jumps:
+            source = addresses.get(jump.source) or _parse_address(jump.source)
+            if source is None or not self._is_overlay_address(source):
+                continue
+            target = _parse_address(jump.target)
+            if target and self._is_overlay_address(target):
+                target = None
+            logins.setdefault(target, []).append(OwnLogin(source=source, port=jump.port))
+        return {target: dict.fromkeys(repeated) for target, repeated in logins.items()}
 
     def _find_refused_login(self, node: Facts, new: Settings, served: Sequence[Guest]) -> Lockout | None:
         """Return a login that the node would no longer let through with the `new` settings, if there is one.
@@ -361,6 +386,14 @@ def _survives_hub_change(guest: Guest, path: LoginPath, present: Hub, interim: H
     if covers(guest.reach, path.target):
         return covers(during_change.reach, path.target)
     return during_change.has_exit  # the target is outside the guest's reach, so the login goes through the exit
+
+
+def _parse_address(host: str) -> Address | None:
+    """Return the address that ssh has for a host, or None if it has a name."""
+    try:
+        return ip_address(host)
+    except ValueError:
+        return None
 
 
 def _find_by_key(guests: Iterable[Guest], public_key: bytes | None) -> Guest | None:

@@ -25,7 +25,7 @@ from wesher.owner.fleet.gateways import Residents, add_implied, describe_implied
 from wesher.owner.fleet.guest_history import GuestHistory, UnconfirmedRevocation
 from wesher.owner.fleet.guests import ServedGuest, list_served
 from wesher.owner.fleet.members import MemberState
-from wesher.owner.login_path import LoginPath
+from wesher.owner.login_path import Jump, LoginPath
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +73,7 @@ class Fleet:
     other_members    the members without a login that weren't selected, for the sake of their routes
     login_paths      the connections of this command's logins, as this computer sees them
     reported_paths   the same, as each node sees its own
+    jumps            the connections with which jump hosts continue them
     looked_up        the addresses at which ssh and the guests reach each node
     """
 
@@ -92,6 +93,7 @@ class Fleet:
     other_members: Sequence[MemberState] = ()
     login_paths: Sequence[LoginPath] = ()
     reported_paths: Mapping[str, LoginPath] = field(default_factory=dict)
+    jumps: Sequence[Jump] = ()
     looked_up: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     @property

@@ -21,6 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Final, TypeVar
 
 from wesher.common import waiting
@@ -31,7 +32,7 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import process, terminal
-from wesher.owner.login_path import LoginPath
+from wesher.owner.login_path import Jump, LoginPath
 from wesher.owner.remote import lasting
 from wesher.owner.remote.connection import (
     PATIENT_CONNECT_TIMEOUT_S,
@@ -422,6 +423,27 @@ class Session:
         logged_in = [name for name, host in self.hosts.items() if host.is_logged_in]
         paths, _ = self.try_each(Host.observe_path, logged_in)
         return {name: path for name, path in paths.items() if path}
+
+    def list_jumps(self) -> list[Jump]:
+        """Return the connections that jump hosts have opened for our logins."""
+        nodes_by_server: dict[tuple[str, int], list[str]] = {}
+        for name, host in self.hosts.items():
+            if host.uses_ssh:
+                nodes_by_server.setdefault(_locate_server(host.connection), []).append(name)
+
+        jumps = []
+        logged_in = [host for host in self.hosts.values() if host.is_logged_in]
+        for host in logged_in:
+            for hop, jump_host in pairwise(host.route):
+                hostname, port = _locate_server(jump_host)
+                for source in nodes_by_server.get((hostname, port), [hostname]):
+                    jumps.append(Jump(source, *_locate_server(hop)))
+        return jumps
+
+
+def _locate_server(connection: Connection) -> tuple[str, int]:
+    """Return the name or address to which ssh connects, and the port."""
+    return connection.configuration.get("hostname", ""), int(connection.configuration.get("port", 22))
 
 
 def _release(connection: Connection) -> None:

@@ -157,6 +157,7 @@ def add_paths(session: Session, fleet: Fleet) -> Fleet:
     return replace(
         fleet,
         login_paths=list(session.observe_paths().values()),
+        jumps=session.list_jumps(),
         reported_paths={name: host.reported_path for name, host in session.hosts.items() if host.reported_path},
     )
 
