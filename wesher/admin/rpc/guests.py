@@ -1,7 +1,7 @@
 """Serve the mesh file's guests on this node, cut them off, and keep the record of them.
 
 A host has one interface for guests. Once a mesh file has claimed it, the host's other meshes neither see nor change it.
-Nothing here is rolled back: access is withdrawn first and granted last, and repeating a request completes it.
+Nothing here is rolled back: access is taken away first and granted last, and repeating a request completes it.
 """
 
 from __future__ import annotations

@@ -10,11 +10,11 @@ from dataclasses import replace
 from wesher.admin.control.in_force import name_edits, read_in_force
 from wesher.admin.rpc.facts import read_own_settings
 from wesher.admin.settings.applying import Outcome, apply_plan
-from wesher.admin.settings.closing import apply_closing, is_closing, review_closing
 from wesher.admin.settings.container import require_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.forwarding import update_forwarding
 from wesher.admin.settings.names import review_in_container
+from wesher.admin.settings.narrowing import apply_narrowing, is_narrowing, review_narrowing
 from wesher.admin.settings.planning import (
     SettingsPlan,
     plan_changes,
@@ -34,7 +34,7 @@ from wesher.common.config.changes import (
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.method import Method
-from wesher.common.policy.narrowing import only_closes
+from wesher.common.policy.narrowing import only_narrows
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import Apply, Done, Enrol, GetPlan
 from wesher.common.service.instance import Instance
@@ -63,7 +63,7 @@ def _choose_method(plan: SettingsPlan) -> Method:
         return Method.SAVE
     if plan.reload is not None:
         return Method.IN_PLACE
-    return Method.CLOSE if is_closing(plan) else Method.TRIAL
+    return Method.NARROW if is_narrowing(plan) else Method.TRIAL
 
 
 def _list_present_values(changes: Iterable[Change]) -> protocol.Values:
@@ -85,8 +85,8 @@ def apply(unit: str, request: Apply) -> Done:
         rejection = _describe_rejection(file, plan)
         if plan.fallback is not None:
             file.reject(plan.fallback)
-        if is_closing(plan):
-            done = _conclude(plan, apply_closing(unit, file, plan))
+        if is_narrowing(plan):
+            done = _conclude(plan, apply_narrowing(unit, file, plan))
         else:
             done = _change(unit, file, plan, may_open=request.may_open, force=False)
     return replace(done, warnings=(*rejection, *done.warnings))
@@ -94,13 +94,13 @@ def apply(unit: str, request: Apply) -> Done:
 
 def _plan(unit: str, file: SettingsFile, request: GetPlan) -> SettingsPlan:
     """Plan the request's change. Whatever root has written into the file must not come into force unseen, so a
-    mistake or an edit stops any change that doesn't replace it. But closing must always work, and then starts from the
-    settings in force."""
+    mistake or an edit stops any change that doesn't replace it. But narrowing must always work, and then starts from
+    the settings in force."""
     values = _read_values(request.values)
     fallback = file.read_fallback()
     if fallback is not None:
         plan = plan_changes(unit, file, {}, values, fallback)
-        if plan.changed and only_closes(plan.settings, plan.new_settings):
+        if plan.changed and only_narrows(plan.settings, plan.new_settings):
             return plan
 
     plan = plan_changes(unit, file, {}, values)
@@ -110,7 +110,7 @@ def _plan(unit: str, file: SettingsFile, request: GetPlan) -> SettingsPlan:
         return plan
 
     plan = plan_changes(unit, file, {}, values, read_in_force(Instance.of_unit(unit)))
-    if plan.changed and only_closes(plan.settings, plan.new_settings):
+    if plan.changed and only_narrows(plan.settings, plan.new_settings):
         return plan
     raise CommandError(str(Fault.SETTINGS_NOT_IN_FORCE(path=file.path, names=name_edits(other_edits))))
 
@@ -144,8 +144,8 @@ def enrol(unit: str, request: Enrol) -> Done:
 def _review(plan: SettingsPlan, request: GetPlan) -> tuple[str, ...]:
     """Return the warnings about a plan. Raises CommandError if it would cut off a node, or one of the owner's
     logins that the request doesn't name in `cut_off`."""
-    if is_closing(plan):
-        return tuple(review_closing(plan, request.cut_off))
+    if is_narrowing(plan):
+        return tuple(review_narrowing(plan, request.cut_off))
     non_relays = {name.raw for name in request.non_relays}
     return tuple(review(plan, lambda name: name not in non_relays, force=False, cut_off=request.cut_off))
 

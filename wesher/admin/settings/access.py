@@ -52,10 +52,10 @@ def locate(client: Client) -> Target:
 def describe_closed_ports(old: Policy, new: Policy, listening: Mapping[str, Collection[int]]) -> list[str]:
     """Return the `listening` ports, as in `22/tcp`, that some node can reach under the `old` policy, and none under the
     `new` one. `listening` has the ports by protocol."""
-    closing = old.exposed_ports - new.exposed_ports
+    lost_ports = old.exposed_ports - new.exposed_ports
     closed = []
     for protocol, ports in listening.items():
-        closed += [(port, protocol) for port in ports if Ports.one(port, protocol) & closing]
+        closed += [(port, protocol) for port in ports if Ports.one(port, protocol) & lost_ports]
     return [f"{port}/{protocol}" for port, protocol in sorted(closed)]
 
 

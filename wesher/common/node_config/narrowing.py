@@ -111,7 +111,7 @@ def is_overdue(served: Guest, wanted: Guest, now: float) -> bool:
 
 def _narrow_exit_filter(present: NodeConfig, wanted: NodeConfig, spared: Collection[Address]) -> ExitFilter:
     old_filter = present.exit_filter
-    narrowed = old_filter.restrict(entry for entry in wanted.exit_filter.entries if entry.address not in spared)
+    narrowed = old_filter.narrow(entry for entry in wanted.exit_filter.entries if entry.address not in spared)
     if narrowed == old_filter or narrowed.is_same_for(list_exit_guests(present, wanted), old_filter):
         return old_filter  # any new entries only repeat what is closed already
     return narrowed

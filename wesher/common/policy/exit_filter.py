@@ -66,7 +66,7 @@ class ExitFilter:
         """Return whether both filters list the same addresses, and leave the same ports open there to these guests."""
         return all(self.find_open_ports(guest) == other.find_open_ports(guest) for guest in guests)
 
-    def restrict(self, entries: Iterable[PublicAddress]) -> "ExitFilter":
+    def narrow(self, entries: Iterable[PublicAddress]) -> "ExitFilter":
         """Return the filter that closes whatever this one or the `entries` do."""
         return ExitFilter(tuple(dict.fromkeys((*self.entries, *entries))))
 

@@ -11,12 +11,12 @@ from wesher.common.policy.policy import Policy
 class Method(StrEnum):
     SAVE = "save"  # only the file changes, because no value does or no service is running
     IN_PLACE = "in-place"  # the running helper takes the new rules and guests
-    CLOSE = "close"  # a restart that only takes access away, and is kept whatever the agent says
+    NARROW = "close"  # a restart that only takes access away, and is kept whatever the agent says
     TRIAL = "trial"  # a restart that is rolled back if it does harm
 
     @property
     def restarts(self) -> bool:
-        return self in (Method.CLOSE, Method.TRIAL)
+        return self in (Method.NARROW, Method.TRIAL)
 
 
 def can_change_in_place(before: Policy, after: Policy) -> bool:

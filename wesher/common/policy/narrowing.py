@@ -28,7 +28,7 @@ def check_access_settings(*all_settings: Settings) -> None:
             settings.parse(name)
 
 
-def only_closes(old: Settings, new: Settings) -> bool:
+def only_narrows(old: Settings, new: Settings) -> bool:
     """Return whether going from the `old` settings to the `new` ones does nothing but take access away."""
     if any(change.option.name not in ACCESS_SETTINGS for change in old.diff(new)):
         return False

@@ -4,7 +4,7 @@ that two configurations are equal unless something has to be sent.
 An *exit node* is a hub through which guests reach the internet, including the other nodes' public addresses. Its
 *filter* applies those nodes' access rules there, so that a guest can't get around them. Each *entry* of the filter has
 a node, one of its addresses, its rules, and its *public ports*, which any guest may reach. Entries only ever close
-ports: an address without one is open, and `ExitFilter.restrict` adds entries.
+ports: an address without one is open, and `ExitFilter.narrow` adds entries.
 
 An exit node takes part in a change even if the user has only chosen other nodes, because it enforces their rules.
 
@@ -150,7 +150,7 @@ def desire_exit_filters(
         present = fleet.configs[hub].exit_filter
         wanted = _make_filter(file, NameIndex(guests), other_nodes, old_entries)
         if only:  # keep the present filter whole, and just add the entries of these nodes
-            wanted = present.restrict(entry for entry in wanted.entries if entry.node in only)
+            wanted = present.narrow(entry for entry in wanted.entries if entry.node in only)
 
         # A change of rules is only worth a request if it opens or closes something for one of the guests.
         if present != wanted and (
@@ -251,4 +251,4 @@ def _make_filter(
         if entry.node not in node_infos and entry.address not in reassigned_addresses:
             public_ports = intersect_ranges(entry.public_ports, file.select_public_ports(entry.node))
             entries.append(replace(entry, allow=NO_RULES, public_ports=public_ports))
-    return ExitFilter().restrict(entries)
+    return ExitFilter().narrow(entries)

@@ -189,7 +189,7 @@ class LockoutCheck:
         """
         if present == wanted:
             return {}
-        interim = present.restrict(wanted.entries)  # only lets through what both of them do
+        interim = present.narrow(wanted.entries)  # only lets through what both of them do
 
         reported = self.fleet.reported_paths.get(node.name.raw)
         endangered: dict[Address, Lockout] = {}
@@ -373,8 +373,8 @@ def _survives_hub_change(guest: Guest, path: LoginPath, present: Hub, interim: H
         during_change = _find_by_key(wanted.guests, guest.public_key) or guest
     elif present.net is None or (present.net, present.port) != (wanted.net, wanted.port):
         return False  # the hub's interface is new, or gets another network or port
-    elif restricted := _find_by_key(interim.guests, guest.public_key):
-        during_change = restricted  # it keeps its tunnel, with only the rights that it has both before and afterwards
+    elif narrowed := _find_by_key(interim.guests, guest.public_key):
+        during_change = narrowed  # it keeps its tunnel, with only the rights that it has both before and afterwards
     else:
         return False  # the rollout cuts it off, at least for a while
 

@@ -203,7 +203,7 @@ class Plan:
 
     def only_forgets(self, guests: Collection[str]) -> bool:
         """Return whether all that the plan does is to delete these guests, and the routes to them, from the nodes'
-        settings. It may also restrict an exit, but not change what a hub serves.
+        settings. It may also narrow an exit, but not change what a hub serves.
 
         `revoke` may then carry out the plan, without applying unrelated edits of the file.
         """
@@ -217,7 +217,7 @@ class Plan:
             wanted_filter = change.wanted.exit_filter
             if replace(present, settings=change.wanted.settings, exit_filter=wanted_filter) != change.wanted:
                 return False
-            narrowed_filter = present.exit_filter.restrict(wanted_filter.entries)
+            narrowed_filter = present.exit_filter.narrow(wanted_filter.entries)
             if not wanted_filter.is_same_for(list_exit_guests(present), narrowed_filter):
                 return False
         return True

@@ -20,8 +20,8 @@ from wesher.owner.changes.plan import NodeChange, Plan
 class Round(Enum):
     """The rounds in their order, each with what the user sees meanwhile."""
 
-    WITHDRAW_GUESTS = "cutting off guests"
-    WITHDRAW_EXIT = "restricting its exit"
+    NARROW_GUESTS = "cutting off guests"
+    NARROW_EXIT = "restricting its exit"
     PREPARE = "preparing for guests"
     CONFIGURE = "applying its new settings"
     ADMIT_GUESTS = "updating its guests"
@@ -30,11 +30,11 @@ class Round(Enum):
 
     @property
     def only_narrows(self) -> bool:
-        return self in (Round.WITHDRAW_GUESTS, Round.WITHDRAW_EXIT, Round.FALL_BACK)
+        return self in (Round.NARROW_GUESTS, Round.NARROW_EXIT, Round.FALL_BACK)
 
     @property
     def precedes_settings(self) -> bool:
-        return self in (Round.WITHDRAW_GUESTS, Round.WITHDRAW_EXIT, Round.PREPARE)
+        return self in (Round.NARROW_GUESTS, Round.NARROW_EXIT, Round.PREPARE)
 
 
 def list_targets(plan: Plan, change: NodeChange) -> dict[Round, NodeConfig]:
@@ -48,9 +48,9 @@ def list_targets(plan: Plan, change: NodeChange) -> dict[Round, NodeConfig]:
         final_hub = wanted.hub
 
     targets = {}
-    targets[Round.WITHDRAW_GUESTS] = replace(change.present, hub=interim.hub)
-    targets[Round.WITHDRAW_EXIT] = replace(targets[Round.WITHDRAW_GUESTS], exit_filter=interim.exit_filter)
-    targets[Round.PREPARE] = replace(targets[Round.WITHDRAW_EXIT], hub=prepared_hub)
+    targets[Round.NARROW_GUESTS] = replace(change.present, hub=interim.hub)
+    targets[Round.NARROW_EXIT] = replace(targets[Round.NARROW_GUESTS], exit_filter=interim.exit_filter)
+    targets[Round.PREPARE] = replace(targets[Round.NARROW_EXIT], hub=prepared_hub)
     targets[Round.CONFIGURE] = replace(targets[Round.PREPARE], settings=wanted.settings)
     targets[Round.ADMIT_GUESTS] = replace(targets[Round.CONFIGURE], hub=final_hub)
     targets[Round.ADMIT_EXIT] = replace(wanted, hub=final_hub)

@@ -70,7 +70,7 @@ class Fallback:
 
         # The user must not be offered what a node will refuse.
         reviews, refusals = self.sender.session.try_each(self._ask_for_review, self.changes)
-        self._restarting = [name for name, (_, review) in reviews.items() if (review.method or Method.CLOSE).restarts]
+        self._restarting = [name for name, (_, review) in reviews.items() if (review.method or Method.NARROW).restarts]
         for name, refusal in refusals.items():
             self._give_up(name, refusal)
             del self.changes[name]

@@ -198,7 +198,7 @@ class Rollout:
         sender.record_guests(plan)
 
         # First, the guests lose the rights that the file no longer gives them.
-        self._withdraw()
+        self._narrow_guests()
 
         # Second, the nodes get their new settings. If that fails, we may still apply the part that takes access away.
         try:
@@ -250,10 +250,10 @@ class Rollout:
             raise CommandError(f"recreate the containers of {abbreviate_list(plan.containers)}, as shown above")
         require_in_force(plan.fleet.members)  # the members without a login must match the file too
 
-    def _withdraw(self) -> None:
+    def _narrow_guests(self) -> None:
         """Have the hubs and exit nodes take from the guests whatever the file doesn't give them."""
-        self._sender.send_round(self.plan, Round.WITHDRAW_GUESTS)
-        self._sender.send_round(self.plan, Round.WITHDRAW_EXIT)
+        self._sender.send_round(self.plan, Round.NARROW_GUESTS)
+        self._sender.send_round(self.plan, Round.NARROW_EXIT)
 
     def _offer_fallback_and_raise(self, error: CommandError, *, yes: bool) -> NoReturn:
         """Offer to apply just the parts of the file that take access away, if this rollout may fall back.
@@ -279,7 +279,7 @@ class Rollout:
             error.add_note("Nothing was changed.")
 
         # Go on even with nothing to take away, because the error's note also says which nodes may allow too much.
-        self._withdraw()
+        self._narrow_guests()
         self._fall_back_and_raise(error, fallback)
 
     def _plan_fallback(self) -> Fallback:

@@ -200,7 +200,7 @@ def describe_exit_change(file: MeshFile, hub: str, present: NodeConfig, wanted: 
     if present.exit_filter == wanted:
         return []
 
-    address_labels = present.exit_filter.restrict(wanted.entries).describe_addresses()
+    address_labels = present.exit_filter.narrow(wanted.entries).describe_addresses()
     lines = []
     for guest in list_exit_users(file, hub, present):
         before = present.exit_filter.find_open_ports(guest)

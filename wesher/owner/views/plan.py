@@ -29,7 +29,7 @@ NEW_CONFIG_HINT: Final = "to see it, run: wesher-owner guest config NAME"
 _METHODS: Final = {
     Method.SAVE: "Only saved",
     Method.IN_PLACE: "Changed at once, without a restart",
-    Method.CLOSE: "Changed in turns, with a restart",
+    Method.NARROW: "Changed in turns, with a restart",
     Method.TRIAL: "Changed in turns, with a restart",
 }
 
@@ -208,7 +208,7 @@ def describe_narrowing(plan: Plan) -> list[terminal.Table]:
     If the whole file can't be applied, the user is offered just this part.
     """
     rows = []
-    for name, requests in list_round_requests(plan, Round.WITHDRAW_GUESTS).items():
+    for name, requests in list_round_requests(plan, Round.NARROW_GUESTS).items():
         for request in requests:
             if isinstance(request, CutOffGuests):
                 leaving = [

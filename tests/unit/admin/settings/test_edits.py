@@ -11,7 +11,7 @@ import pytest
 from tests.lab.faults import assert_reports
 from tests.lab.owner import Owner
 from wesher.admin.rpc import facts, requests
-from wesher.admin.settings import closing, planning
+from wesher.admin.settings import narrowing, planning
 from wesher.admin.settings.file import SettingsFile
 from wesher.common.config.changes import mark
 from wesher.common.rpc.protocol import Apply, Done, GetPlan, Refusal
@@ -60,9 +60,9 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     monkeypatch.setattr(systemd, "_load_unit", lambda _: properties)
     monkeypatch.setattr(planning, "can_run_services", lambda: True)
     monkeypatch.setattr(planning, "find_untrusted_bridges", lambda _: {})
-    monkeypatch.setattr(closing, "restart", node.restart)
-    monkeypatch.setattr(closing, "start_supervisor_if_abandoned", lambda *_: None)
-    monkeypatch.setattr(closing, "ignore_signals", lambda: None)
+    monkeypatch.setattr(narrowing, "restart", node.restart)
+    monkeypatch.setattr(narrowing, "start_supervisor_if_abandoned", lambda *_: None)
+    monkeypatch.setattr(narrowing, "ignore_signals", lambda: None)
     monkeypatch.setattr("wesher.admin.settings.applying.read_messages", lambda *_: [])
     return node
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.unit.common.policy.oracle import is_open_to
 from wesher.common.config.changes import check_changes
 from wesher.common.config.settings import Settings
-from wesher.common.policy.narrowing import narrow, only_closes
+from wesher.common.policy.narrowing import narrow, only_narrows
 from wesher.warden.rules import matches_name
 
 OFFICE = {"WESHER_ROUTES": "192.168.7.0/24=192.168.7.1"}
@@ -53,13 +53,13 @@ def test_the_narrowed_rules_allow_exactly_what_both_do_and_a_node_takes_them_as_
 
     assert list_open(narrowed["WESHER_ALLOW"]) == list_open(old) & list_open(new)
     assert changes.keys() <= {"WESHER_ALLOW"}
-    assert only_closes(present, narrowed)
+    assert only_narrows(present, narrowed)
     check_changes(present, changes)
 
 
 @given(rules, rules)
 def test_no_change_that_opens_anything_counts_as_closing(old: str, new: str) -> None:
-    if only_closes(Settings({"WESHER_ALLOW": old}), Settings({"WESHER_ALLOW": new})):
+    if only_narrows(Settings({"WESHER_ALLOW": old}), Settings({"WESHER_ALLOW": new})):
         assert list_open(new) <= list_open(old)
 
 
@@ -75,7 +75,7 @@ def test_a_guest_only_stays_under_its_name_and_address_and_its_network_goes_with
     guests: str, routes: str, expected: dict[str, str]
 ) -> None:
     changes = narrow(GUESTS, GUESTS | {"WESHER_GUESTS": guests, "WESHER_ACCEPT_ROUTES": routes})
-    assert only_closes(GUESTS, GUESTS | changes)
+    assert only_narrows(GUESTS, GUESTS | changes)
     rules = changes.pop("WESHER_ALLOW", GUESTS["WESHER_ALLOW"])
     assert changes == expected
     assert ("anna" in rules) == ("anna" in expected["WESHER_GUESTS"]), "a node called anna must not take over"
@@ -99,7 +99,7 @@ def test_a_dropped_subnet_takes_its_rules_with_it_and_never_turns_filtering_off(
     ],
 )
 def test_any_other_change_gets_an_ordinary_trial(change: dict[str, str]) -> None:
-    assert not only_closes(GUESTS, GUESTS | change)
+    assert not only_narrows(GUESTS, GUESTS | change)
 
 
 def test_only_the_networks_that_may_enter_both_before_and_after_are_kept() -> None:
@@ -107,5 +107,5 @@ def test_only_the_networks_that_may_enter_both_before_and_after_are_kept() -> No
     wanted = Settings({"WESHER_FORWARD_FROM": "192.168.7.0/25,192.168.9.0/24"})
     narrowed = Settings(narrow(present, wanted))
     assert narrowed == {"WESHER_FORWARD_FROM": "192.168.7.0/25"}
-    assert [only_closes(present, new) for new in (narrowed, Settings(), wanted)] == [True, True, False]
+    assert [only_narrows(present, new) for new in (narrowed, Settings(), wanted)] == [True, True, False]
     assert narrow(narrowed, present) == {}

@@ -40,7 +40,7 @@ def apply(allow: str) -> Any:
 
 
 @pytest.mark.parametrize("mistaken", MISTAKES)
-def test_closing_works_and_keeps_the_mistaken_file(file: Path, mistaken: str) -> None:
+def test_narrowing_works_and_keeps_the_mistaken_file(file: Path, mistaken: str) -> None:
     file.write_text(mistaken)
     assert facts.read_own_settings("wesher").get_explicit("allow") == "anna:22,eve:22", "the owner narrows these"
 

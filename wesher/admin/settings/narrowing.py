@@ -20,16 +20,16 @@ from wesher.admin.settings.service import restart, start_supervisor_if_abandoned
 from wesher.common.config.options import describe_value
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError
-from wesher.common.policy.narrowing import only_closes
+from wesher.common.policy.narrowing import only_narrows
 from wesher.launcher.helper.reload import ReloadFailed
 
 
-def is_closing(plan: SettingsPlan) -> bool:
+def is_narrowing(plan: SettingsPlan) -> bool:
     """Return whether the plan changes a running node, and only to take access away."""
     if not plan.changed or not plan.is_running:
         return False
     try:
-        if not only_closes(plan.settings, plan.new_settings):
+        if not only_narrows(plan.settings, plan.new_settings):
             return False
     except ValueError:  # the present settings are invalid, so this is a repair
         return False
@@ -38,7 +38,7 @@ def is_closing(plan: SettingsPlan) -> bool:
     return not any(plan.drops_subnet_of(client) and plan.protects(client) for client in list_clients())
 
 
-def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str]:
+def review_narrowing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str]:
     """Yield warnings about the plan. Raises CommandError if it is known to cut off a connection that the plan
     `protects`, and whose source isn't in `cut_off`."""
     try:
@@ -47,7 +47,7 @@ def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str
         yield "its agent does not answer, so the new rules may cut off open connections"
 
 
-def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
+def apply_narrowing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
     """Put settings in force that only take access away: in place or, if that fails, with a restart. Raises OSError if
     a file can't be written.
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from privhelper.bounds import Address
-from wesher.admin.settings import applying, closing, planning
+from wesher.admin.settings import applying, narrowing, planning
 from wesher.admin.settings.clients import Client
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import SettingsPlan
@@ -25,9 +25,9 @@ NEW = {"WESHER_ALLOW": "anna:22"}
 
 
 def make_restart_fail(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(closing, "restart", lambda *_: "wesher.service fails")
-    monkeypatch.setattr(closing, "start_supervisor_if_abandoned", lambda *_: None)
-    monkeypatch.setattr(closing, "ignore_signals", lambda: None)
+    monkeypatch.setattr(narrowing, "restart", lambda *_: "wesher.service fails")
+    monkeypatch.setattr(narrowing, "start_supervisor_if_abandoned", lambda *_: None)
+    monkeypatch.setattr(narrowing, "ignore_signals", lambda: None)
     monkeypatch.setattr(applying, "read_messages", lambda *_: [])
 
 
@@ -62,10 +62,10 @@ def test_only_the_helper_decides_whether_a_failed_restart_is_undone(
     present = OWNER | {"WESHER_ALLOW": old}
     plan = SettingsPlan(None, Settings(present), check_settings(present | NEW), list_changes(present, NEW), "new")
     if is_kept:
-        assert closing.apply_closing("wesher", file, plan).warnings
+        assert narrowing.apply_narrowing("wesher", file, plan).warnings
     else:
         with pytest.raises(CommandError):
-            closing.apply_closing("wesher", file, plan)
+            narrowing.apply_narrowing("wesher", file, plan)
     assert (file.read(), file.is_on_trial) == ("new" if is_kept else "old", False)
 
 
@@ -82,5 +82,5 @@ def test_a_connection_can_be_named_by_its_address_whatever_the_agent_calls_it(mo
     service = Service((), present, {"ActiveState": "active"}, None)
     plan = SettingsPlan(service, Settings(present), check_settings(present | NEW), list_changes(present, NEW), "")
     with pytest.raises(planning.CutsConnections):
-        list(closing.review_closing(plan, []))
-    assert list(closing.review_closing(plan, [str(thief)]))
+        list(narrowing.review_narrowing(plan, []))
+    assert list(narrowing.review_narrowing(plan, [str(thief)]))
