@@ -1,4 +1,4 @@
-"""Plan and apply the settings that the mesh file has for this node."""
+"""Review and apply the settings that the mesh file has for this node."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from dataclasses import replace
 
 from wesher.admin.control.in_force import name_edits, read_in_force
 from wesher.admin.rpc.facts import read_own_settings
-from wesher.admin.settings.applying import Outcome, apply_plan
+from wesher.admin.settings.applying import Outcome, apply_proposal
 from wesher.admin.settings.container import require_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.forwarding import update_forwarding
 from wesher.admin.settings.names import review_in_container
 from wesher.admin.settings.narrowing import apply_narrowing, is_narrowing, review_narrowing
 from wesher.admin.settings.planning import (
-    SettingsPlan,
+    Proposal,
     plan_changes,
     review,
     review_first_rules,
@@ -52,18 +52,18 @@ def describe_plan(unit: str, request: GetPlan) -> protocol.Plan:
         return protocol.Plan(present=_list_present_values(differences), warnings=remarks, digest=None)
 
     with _lock_settings(unit) as file:
-        plan = _plan(unit, file, request)._replace(own_logins=request.own_logins)
-        warnings = (*_describe_rejection(file, plan), *_review(plan, request))
-    present = _list_present_values(plan.changes)
-    return protocol.Plan(present=present, warnings=warnings, digest=plan.digest, method=_choose_method(plan))
+        proposal = _propose(unit, file, request)._replace(own_logins=request.own_logins)
+        warnings = (*_describe_rejection(file, proposal), *_review(proposal, request))
+    present = _list_present_values(proposal.changes)
+    return protocol.Plan(present=present, warnings=warnings, digest=proposal.digest, method=_choose_method(proposal))
 
 
-def _choose_method(plan: SettingsPlan) -> Method:
-    if not plan.changed or not plan.is_running:
+def _choose_method(proposal: Proposal) -> Method:
+    if not proposal.changed or not proposal.is_running:
         return Method.SAVE
-    if plan.reload is not None:
+    if proposal.reload is not None:
         return Method.IN_PLACE
-    return Method.NARROW if is_narrowing(plan) else Method.TRIAL
+    return Method.NARROW if is_narrowing(proposal) else Method.TRIAL
 
 
 def _list_present_values(changes: Iterable[Change]) -> protocol.Values:
@@ -71,52 +71,52 @@ def _list_present_values(changes: Iterable[Change]) -> protocol.Values:
 
 
 def apply(unit: str, request: Apply) -> Done:
-    """Apply the plan that the owner has seen. Raises CommandError if the settings have changed since then."""
+    """Apply the proposal that the owner has seen. Raises CommandError if the settings have changed since then."""
     with _lock_settings(unit) as file:
-        plan = _plan(unit, file, request)._replace(own_logins=request.own_logins)
-        if plan.digest != request.digest:
+        proposal = _propose(unit, file, request)._replace(own_logins=request.own_logins)
+        if proposal.digest != request.digest:
             raise CommandError("its settings have changed since you saw the plan; run the command again")
-        if not request.may_restart and _choose_method(plan) is Method.TRIAL:
+        if not request.may_restart and _choose_method(proposal) is Method.TRIAL:
             raise CommandError(
                 "it needs a restart for this change, unlike when you saw the plan; run the command again"
             )
-        _review(plan, request)
+        _review(proposal, request)
 
-        rejection = _describe_rejection(file, plan)
-        if plan.fallback is not None:
-            file.reject(plan.fallback)
-        if is_narrowing(plan):
-            done = _conclude(plan, apply_narrowing(unit, file, plan))
+        rejection = _describe_rejection(file, proposal)
+        if proposal.fallback is not None:
+            file.reject(proposal.fallback)
+        if is_narrowing(proposal):
+            done = _conclude(proposal, apply_narrowing(unit, file, proposal))
         else:
-            done = _change(unit, file, plan, may_open=request.may_open, force=False)
+            done = _change(unit, file, proposal, may_open=request.may_open, force=False)
     return replace(done, warnings=(*rejection, *done.warnings))
 
 
-def _plan(unit: str, file: SettingsFile, request: GetPlan) -> SettingsPlan:
-    """Plan the request's change. Whatever root has written into the file must not come into force unseen, so a
+def _propose(unit: str, file: SettingsFile, request: GetPlan) -> Proposal:
+    """Work out the request's change. Whatever root has written into the file must not come into force unseen, so a
     mistake or an edit stops any change that doesn't replace it. But narrowing must always work, and then starts from
     the settings in force."""
     values = _read_values(request.values)
     fallback = file.read_fallback()
     if fallback is not None:
-        plan = plan_changes(unit, file, {}, values, fallback)
-        if plan.changed and only_narrows(plan.settings, plan.new_settings):
-            return plan
+        proposal = plan_changes(unit, file, {}, values, fallback)
+        if proposal.changed and only_narrows(proposal.settings, proposal.new_settings):
+            return proposal
 
-    plan = plan_changes(unit, file, {}, values)
+    proposal = plan_changes(unit, file, {}, values)
     replaced = add_resets(values, list_marked(file.read()))
-    other_edits = [edit for edit in plan.edits if edit.option.env_var not in replaced]
+    other_edits = [edit for edit in proposal.edits if edit.option.env_var not in replaced]
     if not other_edits:
-        return plan
+        return proposal
 
-    plan = plan_changes(unit, file, {}, values, read_in_force(Instance.of_unit(unit)))
-    if plan.changed and only_narrows(plan.settings, plan.new_settings):
-        return plan
+    proposal = plan_changes(unit, file, {}, values, read_in_force(Instance.of_unit(unit)))
+    if proposal.changed and only_narrows(proposal.settings, proposal.new_settings):
+        return proposal
     raise CommandError(str(Fault.SETTINGS_NOT_IN_FORCE(path=file.path, names=name_edits(other_edits))))
 
 
-def _describe_rejection(file: SettingsFile, plan: SettingsPlan) -> tuple[str, ...]:
-    if plan.fallback is None:
+def _describe_rejection(file: SettingsFile, proposal: Proposal) -> tuple[str, ...]:
+    if proposal.fallback is None:
         return ()
     text = f"{file.path} is not in force, so this change starts from the last good settings, and replaces it"
     if os.path.lexists(file.path):
@@ -136,34 +136,34 @@ def enrol(unit: str, request: Enrol) -> Done:
         return Done()
 
     with _lock_settings(unit) as file:
-        plan = plan_changes(unit, file, identity_values, values)
-        done = _change(unit, file, plan, may_open=request.may_open, force=True)
-    return Done(warnings=(*done.warnings, *review_first_rules(plan)))
+        proposal = plan_changes(unit, file, identity_values, values)
+        done = _change(unit, file, proposal, may_open=request.may_open, force=True)
+    return Done(warnings=(*done.warnings, *review_first_rules(proposal)))
 
 
-def _review(plan: SettingsPlan, request: GetPlan) -> tuple[str, ...]:
-    """Return the warnings about a plan. Raises CommandError if it would cut off a node, or one of the owner's
+def _review(proposal: Proposal, request: GetPlan) -> tuple[str, ...]:
+    """Return the warnings about a proposal. Raises CommandError if it would cut off a node, or one of the owner's
     logins that the request doesn't name in `cut_off`."""
-    if is_narrowing(plan):
-        return tuple(review_narrowing(plan, request.cut_off))
+    if is_narrowing(proposal):
+        return tuple(review_narrowing(proposal, request.cut_off))
     non_relays = {name.raw for name in request.non_relays}
-    return tuple(review(plan, lambda name: name not in non_relays, force=False, cut_off=request.cut_off))
+    return tuple(review(proposal, lambda name: name not in non_relays, force=False, cut_off=request.cut_off))
 
 
-def _change(unit: str, file: SettingsFile, plan: SettingsPlan, *, may_open: bool, force: bool) -> Done:
-    """Apply the plan. Raises CommandError if it turns filtering off without `may_open`."""
-    if plan.turns_filtering_off and not may_open:
+def _change(unit: str, file: SettingsFile, proposal: Proposal, *, may_open: bool, force: bool) -> Done:
+    """Apply the proposal. Raises CommandError if it turns filtering off without `may_open`."""
+    if proposal.turns_filtering_off and not may_open:
         raise CommandError("the file would let every node reach every port; if you want that, name this one in --open")
-    return _conclude(plan, apply_plan(unit, file, plan, _ignore, force=force))
+    return _conclude(proposal, apply_proposal(unit, file, proposal, _ignore, force=force))
 
 
-def _conclude(plan: SettingsPlan, outcome: Outcome) -> Done:
-    """Update the forwarding rules if the applied plan affects them, and return the answer with its warnings."""
+def _conclude(proposal: Proposal, outcome: Outcome) -> Done:
+    """Update the forwarding rules if the applied proposal affects them, and return the answer with its warnings."""
     if outcome.affects_forwarding:
         update_forwarding(_ignore)
 
     warnings = list(outcome.warnings)
-    needs_restart = plan.service is None and bool(plan.changed)
+    needs_restart = proposal.service is None and bool(proposal.changed)
     if needs_restart:  # wesher runs by hand here, and the text says to restart it
         warnings.append(outcome.text)
     return Done(warnings=tuple(warnings), needs_restart=needs_restart)

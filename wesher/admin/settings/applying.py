@@ -1,4 +1,4 @@
-"""Carry out a plan (planning.py): save the settings, and put them in force if the service is running."""
+"""Carry out a proposal (planning.py): save the settings, and put them in force if the service is running."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity import IdentityBaseline, IdentityTrial, check_is_free, prepare_record
 from wesher.admin.settings.identity_record import Identity
 from wesher.admin.settings.journal import read_messages
-from wesher.admin.settings.planning import SettingsPlan, get_daemon
+from wesher.admin.settings.planning import Proposal, get_daemon
 from wesher.admin.settings.reloading import change_in_place
 from wesher.admin.settings.service import GATEWAY_UNIT, list_units, restart
 from wesher.admin.settings.trial import try_settings
@@ -44,31 +44,31 @@ class Outcome(NamedTuple):
     affects_forwarding: bool = False
 
 
-def apply_plan(
-    unit: str, file: SettingsFile, plan: SettingsPlan, note: Callable[[str], None], *, force: bool
+def apply_proposal(
+    unit: str, file: SettingsFile, proposal: Proposal, note: Callable[[str], None], *, force: bool
 ) -> Outcome:
-    """Save the plan's settings. If the service is running and a value has changed, reload its rules or restart it.
+    """Save the proposal's settings. If the service is running and a value has changed, reload its rules or restart it.
 
     Unless forced, a restart is a trial, which is rolled back if it does harm. `note` gets what the user should know
     before it. Raises CommandError if the change is refused or fails, and OSError if a file can't be written.
     """
-    if not plan.changed:
-        file.write(plan.text)
-        if plan.is_running:
+    if not proposal.changed:
+        file.write(proposal.text)
+        if proposal.is_running:
             file.note_in_force()
         return Outcome(f"saved in {file.path}")
 
-    if plan.reload is not None:
-        change_in_place(unit, file, plan.text, plan.reload)
-        return describe_reload(plan)
+    if proposal.reload is not None:
+        change_in_place(unit, file, proposal.text, proposal.reload)
+        return describe_reload(proposal)
 
     warnings = []
-    if not {"WESHER_ACCEPT_ROUTES", "WESHER_INSIDE", "WESHER_ROUTES"}.isdisjoint(plan.changed):
-        warnings = _describe_local_overlaps(plan.options)
+    if not {"WESHER_ACCEPT_ROUTES", "WESHER_INSIDE", "WESHER_ROUTES"}.isdisjoint(proposal.changed):
+        warnings = _describe_local_overlaps(proposal.options)
 
-    if not plan.is_running:
-        file.write(plan.text)
-        if plan.service is None:
+    if not proposal.is_running:
+        file.write(proposal.text)
+        if proposal.service is None:
             fix = "systemd doesn't run wesher here, so restart it yourself with these variables"
             return Outcome(f"saved in {file.path}; {fix}", warnings)
         return Outcome(f"saved; {unit}.service is not running, and will use the settings when it starts", warnings)
@@ -76,26 +76,28 @@ def apply_plan(
     began = time.time()
     if force:
         ignore_signals()
-        file.write(plan.text)
-        if fault := restart(unit, list_other_units(plan)):
+        file.write(proposal.text)
+        if fault := restart(unit, list_other_units(proposal)):
             raise CommandError(f"the settings are saved, but {fault}")
         is_tested = False
     else:
-        is_tested = _restart_on_trial(unit, file, plan, list_other_units(plan), note)
-    return describe_restart(unit, plan, began, warnings, is_tested=is_tested)
+        is_tested = _restart_on_trial(unit, file, proposal, list_other_units(proposal), note)
+    return describe_restart(unit, proposal, began, warnings, is_tested=is_tested)
 
 
-def list_other_units(plan: SettingsPlan) -> list[str]:
+def list_other_units(proposal: Proposal) -> list[str]:
     """Return the units that have to start along with the agent's and the helper's."""
-    return [GATEWAY_UNIT] if "WESHER_ROUTES" in plan.changed else []
+    return [GATEWAY_UNIT] if "WESHER_ROUTES" in proposal.changed else []
 
 
-def describe_reload(plan: SettingsPlan) -> Outcome:
-    return Outcome("the change is in force, and nothing was restarted", affects_forwarding=_affects_forwarding(plan))
+def describe_reload(proposal: Proposal) -> Outcome:
+    return Outcome(
+        "the change is in force, and nothing was restarted", affects_forwarding=_affects_forwarding(proposal)
+    )
 
 
 def describe_restart(
-    unit: str, plan: SettingsPlan, began: float, warnings: Sequence[str], *, is_tested: bool
+    unit: str, proposal: Proposal, began: float, warnings: Sequence[str], *, is_tested: bool
 ) -> Outcome:
     """Return the outcome of a restart that `began` at this Unix time."""
     text = f"restarted {unit}.service"
@@ -108,14 +110,14 @@ def describe_restart(
         for line in read_messages(name, "warning", began):
             logged_warnings.append(f"{name} has logged a warning: {line}")
 
-    return Outcome(text, [*logged_warnings, *warnings], affects_forwarding=_affects_forwarding(plan))
+    return Outcome(text, [*logged_warnings, *warnings], affects_forwarding=_affects_forwarding(proposal))
 
 
-def _affects_forwarding(plan: SettingsPlan) -> bool:
+def _affects_forwarding(proposal: Proposal) -> bool:
     """The forwarding rules depend on the networks behind this node and, if it has guests, on the access rules."""
-    if "WESHER_ROUTES" in plan.changed or "WESHER_FORWARD_FROM" in plan.changed:
+    if "WESHER_ROUTES" in proposal.changed or "WESHER_FORWARD_FROM" in proposal.changed:
         return True
-    return ALLOW in plan.changed and os.path.exists(GUESTS_FILE)
+    return ALLOW in proposal.changed and os.path.exists(GUESTS_FILE)
 
 
 def _describe_local_overlaps(options: StartOptions) -> list[str]:
@@ -126,24 +128,24 @@ def _describe_local_overlaps(options: StartOptions) -> list[str]:
 
 
 def _restart_on_trial(
-    unit: str, file: SettingsFile, plan: SettingsPlan, other_units: Sequence[str], note: Callable[[str], None]
+    unit: str, file: SettingsFile, proposal: Proposal, other_units: Sequence[str], note: Callable[[str], None]
 ) -> bool:
-    """Restart the service with the plan's settings, and roll them back if they do harm.
+    """Restart the service with the proposal's settings, and roll them back if they do harm.
 
     Return whether the node had a tunnel beforehand, since only then could the settings be tested against other nodes.
     Raises CommandError if the settings are refused or rolled back.
     """
-    old = plan.settings
-    new = plan.options
+    old = proposal.settings
+    new = proposal.options
     daemon = get_daemon(old)
 
     # The open connections must survive the change, except for gossip and those that are meant to lose their access.
     gossip_port = old.get_text("cluster-port")
     clients = [client for client in list_clients() if str(client.port) != gossip_port]
-    clients = [client for client in clients if plan.protects(client) or not plan.drops_subnet_of(client)]
-    guest_nets = [*plan.old_policy.guest_nets, *plan.new_policy.guest_nets]
+    clients = [client for client in clients if proposal.protects(client) or not proposal.drops_subnet_of(client)]
+    guest_nets = [*proposal.old_policy.guest_nets, *proposal.new_policy.guest_nets]
     if guest_nets:
-        clients = leave_out_former_guests(clients, plan.old_policy, plan.new_policy, _find_overlay_addr(daemon))
+        clients = leave_out_former_guests(clients, proposal.old_policy, proposal.new_policy, _find_overlay_addr(daemon))
 
     is_mtu_new = str(new.mtu) != old.get_text("mtu")
     mtu_to_test = new.mtu if is_mtu_new else 0  # 0 skips the test with large packets
@@ -153,11 +155,11 @@ def _restart_on_trial(
     if identity_trial is not None:
         if identity_trial.before.overlay_clients:
             note("this node's overlay address may change; if your login through the mesh then hangs, open a new one")
-        identity_trial.run(plan.text, other_units, mtu_to_test)
+        identity_trial.run(proposal.text, other_units, mtu_to_test)
         return identity_trial.before.observation.has_tunnel
 
     baseline = take_baseline(daemon, clients, guest_nets)
-    try_settings(unit, file, plan.text, baseline, other_units, mtu_to_test)
+    try_settings(unit, file, proposal.text, baseline, other_units, mtu_to_test)
     return baseline.observation.has_tunnel
 
 

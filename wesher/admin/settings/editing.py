@@ -12,7 +12,7 @@ from wesher.admin.control.in_force import name_edits
 from wesher.admin.settings.container import read_container_settings, require_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import (
-    SettingsPlan,
+    Proposal,
     find_edits,
     find_own_name,
     find_service,
@@ -78,8 +78,8 @@ def require_container_settings(words: Sequence[str], mesh: MeshFile | None) -> N
 @contextmanager
 def plan_edit(
     unit: str, words: Sequence[str], mesh: MeshFile | None, note: Callable[[str], None], *, may_open: bool
-) -> Iterator[tuple[SettingsFile, SettingsPlan]]:
-    """Lock the settings file for the block, and yield it with the plan for the `words` or the `mesh` file.
+) -> Iterator[tuple[SettingsFile, Proposal]]:
+    """Lock the settings file for the block, and yield it with the proposal for the `words` or the `mesh` file.
 
     Raises UserError if that is refused, or the block can't change the file. `may_open` is as in `_plan_mesh_file`.
     """
@@ -117,15 +117,13 @@ def _translating_errors(file: SettingsFile) -> Iterator[None]:
         raise CommandError(f"cannot change {file.path}: {error.strerror}; fix that and try again") from None
 
 
-def _plan_mesh_file(
-    unit: str, file: SettingsFile, settings: Settings, mesh: MeshFile, *, may_open: bool
-) -> SettingsPlan:
+def _plan_mesh_file(unit: str, file: SettingsFile, settings: Settings, mesh: MeshFile, *, may_open: bool) -> Proposal:
     """Plan the changes that give this node its settings from a mesh file.
 
     A host that is in no mesh yet also takes its identity (owners, overlay net and address) from the file.
 
-    `may_open` permits a node without access rules. Without it, raises CommandError if the plan turns filtering off, or
-    if a new host would have no rules although the file has some for other nodes.
+    `may_open` permits a node without access rules. Without it, raises CommandError if the change turns filtering off,
+    or if a new host would have no rules although the file has some for other nodes.
     """
     name = find_own_name(settings)
     is_new = not is_member(settings)
@@ -139,15 +137,15 @@ def _plan_mesh_file(
     values = _select_own_values(mesh, settings)
     if may_open and not settings.get_explicit("allow"):
         values.setdefault(ALLOW, "")  # an empty variable records that the node is open on purpose
-    plan = plan_changes(unit, file, identity_changes, values)
+    proposal = plan_changes(unit, file, identity_changes, values)
     if may_open:
-        return plan
+        return proposal
 
-    if plan.turns_filtering_off:
+    if proposal.turns_filtering_off:
         raise CommandError(f"the file would let every node reach every port of {name}; if you want that, add --open")
-    if is_new and not plan.new_policy.is_filtering and mesh.overlooks(name):
+    if is_new and not proposal.new_policy.is_filtering and mesh.overlooks(name):
         raise CommandError(f"the file has access rules, but none for {name}; check its name, or add --open")
-    return plan
+    return proposal
 
 
 def _select_own_values(mesh: MeshFile, settings: Settings) -> dict[str, str]:

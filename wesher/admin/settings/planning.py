@@ -1,6 +1,6 @@
 """Work out what a change of settings comes to on this node, and whether it is safe. applying.py carries it out.
 
-The caller holds the lock of the settings file from the plan to the change.
+The caller holds the lock of the settings file from the proposal to the change.
 """
 
 from __future__ import annotations
@@ -86,13 +86,15 @@ class UnknownConnections(NeedsForce):
     """The agent doesn't say which node has which address."""
 
 
-class SettingsPlan(NamedTuple):
+class Proposal(NamedTuple):
+    """A change of this node's settings that has been checked, and not yet made."""
+
     service: Service | None
     settings: Settings  # as they are in force
     options: StartOptions  # as they will be
     changes: Sequence[Change]
     text: str  # of the new settings file
-    fallback: str | None = None  # an earlier text, if the plan starts from that instead of the file
+    fallback: str | None = None  # an earlier text, if the proposal starts from that instead of the file
     reload: Reload | None = None  # if the running helper can take the change without a restart
     edits: Sequence[Change] = ()  # those that root has made in the file, and that aren't in force
     own_logins: Collection[OwnLogin] | None = None  # of wesher-owner, if that has asked for the change and names them
@@ -134,7 +136,7 @@ class SettingsPlan(NamedTuple):
 
     @property
     def opens_on_purpose(self) -> bool:
-        """Whether the plan writes an empty WESHER_ALLOW where there was none, which marks the node as open."""
+        """Whether the proposal writes an empty WESHER_ALLOW where there was none, which marks the node as open."""
         return not self.settings.has("allow") and read_variables(self.text).get(ALLOW) == ""
 
     @property
@@ -150,14 +152,14 @@ def plan_changes(
     changes: Mapping[str, str],
     from_mesh_file: Mapping[str, str] | None = None,
     fallback: str | None = None,
-) -> SettingsPlan:
+) -> Proposal:
     """Check `changes` and work out the new settings, without writing them.
 
     `from_mesh_file` has all the settings that a mesh file gives this node, or is None if no mesh file is being applied.
     A setting that came from an earlier mesh file, and is missing from this one, returns to its default. With a
-    `fallback`, which is an earlier text of the file, the plan starts from that instead.
+    `fallback`, which is an earlier text of the file, the proposal starts from that instead.
 
-    The plan compares with what is in force. So it includes any edit of the file that the running node hasn't read.
+    The proposal compares with what is in force. So it includes any edit of the file that the running node hasn't read.
 
     Raises ValueError for invalid settings, BadSettingsFile for a mistake in `file` that they don't correct, and
     CommandError if the service wouldn't take them from there.
@@ -193,7 +195,7 @@ def plan_changes(
 
     # The file changes for the variables that start or stop coming from the mesh file, and for an edit that is undone.
     rewritten = set(old_marked).symmetric_difference(new_marked) | {edit.option.env_var for edit in edits}
-    plan = SettingsPlan(
+    proposal = Proposal(
         service=service,
         settings=settings,
         options=options,
@@ -202,21 +204,21 @@ def plan_changes(
         fallback=fallback,
         edits=edits,
     )
-    return plan._replace(reload=_find_reload(plan, file))
+    return proposal._replace(reload=_find_reload(proposal, file))
 
 
-def _find_reload(plan: SettingsPlan, file: SettingsFile) -> Reload | None:
-    """Return how the running helper takes the plan, or None unless that only changes what the helper can reload."""
-    if not plan.changed or not {SETTABLE[name].env_var for name in RELOADABLE}.issuperset(plan.changed):
+def _find_reload(proposal: Proposal, file: SettingsFile) -> Reload | None:
+    """Return how the running helper takes the proposal, or None unless that only changes what the helper can reload."""
+    if not proposal.changed or not {SETTABLE[name].env_var for name in RELOADABLE}.issuperset(proposal.changed):
         return None
-    if plan.service is None or plan.service.helper is None or not plan.is_running:
+    if proposal.service is None or proposal.service.helper is None or not proposal.is_running:
         return None
 
-    helper_unit = plan.service.helper
-    words, environment = read_command(helper_unit, unchecked=OPTIONS_BY_VARIABLE if plan.fallback is None else ())
-    new_values = {change.option.env_var: change.new for change in plan.changes}
-    if plan.fallback is not None and file.read_fallback() is None:  # the plan discards an edit, which systemd sees
-        for edit in find_edits(plan.service, file, file.read()):
+    helper_unit = proposal.service.helper
+    words, environment = read_command(helper_unit, unchecked=OPTIONS_BY_VARIABLE if proposal.fallback is None else ())
+    new_values = {change.option.env_var: change.new for change in proposal.changes}
+    if proposal.fallback is not None and file.read_fallback() is None:  # it discards an edit, which systemd sees
+        for edit in find_edits(proposal.service, file, file.read()):
             new_values.setdefault(edit.option.env_var, edit.old)
     return plan_reload(helper_unit["Id"].removesuffix(".service"), words, environment | new_values)
 
@@ -234,36 +236,38 @@ def _list_planned_changes(settings: Settings, values: Mapping[str, str], rewritt
 
 
 def review(
-    plan: SettingsPlan, may_relay: Callable[[str], bool], *, force: bool, cut_off: Collection[str] = ()
+    proposal: Proposal, may_relay: Callable[[str], bool], *, force: bool, cut_off: Collection[str] = ()
 ) -> Iterator[str]:
-    """Yield warnings about the plan. Unless forced, raise CommandError if it would cut off another node, or an open
-    connection that the plan `protects`, and whose source isn't in `cut_off`, by name or address. `may_relay` is as in
-    `find_relay_conflict`."""
-    if plan.changed and plan.is_running and not force:
-        _protect_dependents(plan, may_relay)
-    unit = "" if plan.service is None else plan.service.settings["Id"]
-    yield from review_names(plan.settings, plan.new_settings, find_own_name(plan.settings), unit)
-    yield from review_rules(plan, cut_off, force=force)
+    """Yield warnings about the proposal. Unless forced, raise CommandError if it would cut off another node, or an open
+    connection that the proposal `protects`, and whose source isn't in `cut_off`, by name or address. `may_relay` is as
+    in `find_relay_conflict`."""
+    if proposal.changed and proposal.is_running and not force:
+        _protect_dependents(proposal, may_relay)
+    unit = "" if proposal.service is None else proposal.service.settings["Id"]
+    yield from review_names(proposal.settings, proposal.new_settings, find_own_name(proposal.settings), unit)
+    yield from review_rules(proposal, cut_off, force=force)
 
 
-def review_rules(plan: SettingsPlan, cut_off: Collection[str], *, force: bool) -> Iterator[str]:
+def review_rules(proposal: Proposal, cut_off: Collection[str], *, force: bool) -> Iterator[str]:
     """Like `review`, for the access rules alone."""
-    yield from review_first_rules(plan)
-    if plan.is_running and plan.own_logins is not None and plan.settings.routes:
+    yield from review_first_rules(proposal)
+    if proposal.is_running and proposal.own_logins is not None and proposal.settings.routes:
         stranded = [
-            str(client) for client in list_clients() if plan.drops_subnet_of(client) and not plan.protects(client)
+            str(client)
+            for client in list_clients()
+            if proposal.drops_subnet_of(client) and not proposal.protects(client)
         ]
         if stranded:
             yield f"no longer advertising a subnet may cut off {abbreviate_list(stranded)}"
-    if ALLOW in plan.changed and plan.new_policy.is_filtering:
-        yield from map(str, find_untrusted_bridges(plan.options.overlay_net.version).values())
-        if plan.is_running:
-            yield from _review_access_rules(plan, cut_off, force=force)
+    if ALLOW in proposal.changed and proposal.new_policy.is_filtering:
+        yield from map(str, find_untrusted_bridges(proposal.options.overlay_net.version).values())
+        if proposal.is_running:
+            yield from _review_access_rules(proposal, cut_off, force=force)
 
 
-def review_first_rules(plan: SettingsPlan) -> Iterator[str]:
-    """Yield a warning if the plan turns on connection tracking, and this host has little room for that."""
-    if plan.new_policy.is_filtering and not plan.old_policy.is_filtering:
+def review_first_rules(proposal: Proposal) -> Iterator[str]:
+    """Yield a warning if the proposal turns on connection tracking, and this host has little room for that."""
+    if proposal.new_policy.is_filtering and not proposal.old_policy.is_filtering:
         yield from map(str, find_small_table())
 
 
@@ -292,19 +296,19 @@ def is_member(settings: Settings) -> bool:
     return has_record(settings.get_text("key-dir"), settings.get_text("interface"))
 
 
-def _protect_dependents(plan: SettingsPlan, may_relay: Callable[[str], bool]) -> None:
+def _protect_dependents(proposal: Proposal, may_relay: Callable[[str], bool]) -> None:
     """Refuse, with CommandError, to change a port that other nodes share, or to take their last relay away."""
-    daemon = get_daemon(plan.settings)
+    daemon = get_daemon(proposal.settings)
     try:
         status = daemon.get(NodeStatus)
-        old_options = check_settings(plan.settings.variables)
+        old_options = check_settings(proposal.settings.variables)
     except (UserError, ValueError):  # a broken node must remain repairable
         return
 
-    if conflict := find_port_conflict(daemon, status, plan.options):
+    if conflict := find_port_conflict(daemon, status, proposal.options):
         raise CommandError(conflict)
-    if old_options.can_relay and not plan.options.can_relay:
-        conflict = find_relay_conflict(status, _read_state(plan.settings).nodes, may_relay)
+    if old_options.can_relay and not proposal.options.can_relay:
+        conflict = find_relay_conflict(status, _read_state(proposal.settings).nodes, may_relay)
         if conflict:
             raise NeedsForce(conflict, ", or add --force")
 
@@ -321,20 +325,20 @@ def _read_state(settings: Settings) -> SavedState:
         return EMPTY_STATE
 
 
-def _review_access_rules(plan: SettingsPlan, may_cut_off: Collection[str], *, force: bool) -> Iterator[str]:
+def _review_access_rules(proposal: Proposal, may_cut_off: Collection[str], *, force: bool) -> Iterator[str]:
     """Yield warnings about what the new rules would do on the running node.
 
     `may_cut_off` has the names and addresses whose connections the caller agrees to lose. Unless forced, raise
-    CutsConnections if the rules forbid any other that the plan `protects`, and UnknownConnections if the agent doesn't
-    answer.
+    CutsConnections if the rules forbid any other that the proposal `protects`, and UnknownConnections if the agent
+    doesn't answer.
     """
-    policy = plan.new_policy
+    policy = proposal.new_policy
     served_guests = read_guests(read_text(GUESTS_FILE))
     for guest in served_guests:
         if not guest.is_from_file and not policy.admits(FromGuest(guest.name)):
             yield f"no rule names the guest {guest.name}, so it reaches no port on this node or in its subnets"
 
-    daemon = get_daemon(plan.settings)
+    daemon = get_daemon(proposal.settings)
     try:
         overlay_addr = daemon.get(NodeStatus).node.overlay_addr
         members = daemon.get(MemberList).members
@@ -352,16 +356,16 @@ def _review_access_rules(plan: SettingsPlan, may_cut_off: Collection[str], *, fo
         if not admitted:
             yield f"the rule {grant} matches no node yet; `sudo wesher members` lists their names"
 
-    wesher_ports = {*plan.settings.own_ports, read_port(read_text(GUESTS_FILE))}
+    wesher_ports = {*proposal.settings.own_ports, read_port(read_text(GUESTS_FILE))}
     listening = {protocol: ports - wesher_ports for protocol, ports in list_listening_ports(overlay_addr).items()}
     listening["udp"] -= set(_DHCP_CLIENT_PORTS)
-    if closed := describe_closed_ports(plan.old_policy, policy, listening):
+    if closed := describe_closed_ports(proposal.old_policy, policy, listening):
         yield f"these rules close listening ports to every other node: {', '.join(closed)}"
 
-    connections = _OpenConnections(plan, daemon, overlay_addr, members, served_guests)
+    connections = _OpenConnections(proposal, daemon, overlay_addr, members, served_guests)
 
     def is_conflict(client: Client) -> bool:
-        return plan.protects(client) and not connections.is_from(client, may_cut_off)
+        return proposal.protects(client) and not connections.is_from(client, may_cut_off)
 
     not_agreed = "" if force else connections.describe_forbidden(is_conflict)
     if not_agreed:
@@ -371,7 +375,7 @@ def _review_access_rules(plan: SettingsPlan, may_cut_off: Collection[str], *, fo
 
     # The caller accepts the losses, but is still told of all of them.
     forbidden = connections.describe_forbidden(lambda _: True)
-    if forbidden and plan.own_logins is not None:
+    if forbidden and proposal.own_logins is not None:
         yield f"these rules cut off open connections: {forbidden}"
     elif forbidden:
         yield f"the rules forbid these open connections, but some may survive until they are closed: {forbidden}"
@@ -382,13 +386,13 @@ class _OpenConnections:
 
     def __init__(
         self,
-        plan: SettingsPlan,
+        proposal: Proposal,
         daemon: Daemon,
         overlay_addr: Address,
         members: Sequence[ListedMember],
         served_guests: Sequence[Guest],
     ) -> None:
-        self._policy = plan.new_policy
+        self._policy = proposal.new_policy
         self._overlay_addr = overlay_addr
         self._members = members
 
@@ -396,10 +400,10 @@ class _OpenConnections:
         all_clients = list_clients() + list_tracked_clients()
         remote_clients = [client for client in all_clients if client.address != overlay_addr]
         # The connections of former guests are meant to be cut off, so they are no conflict.
-        self._clients = leave_out_former_guests(remote_clients, plan.old_policy, self._policy, overlay_addr)
+        self._clients = leave_out_former_guests(remote_clients, proposal.old_policy, self._policy, overlay_addr)
 
         # The new rules are checked against the clients that come through the mesh, and against this node's own guests.
-        self._mesh_clients = _select_mesh_clients(self._clients, plan.settings, daemon, overlay_addr)
+        self._mesh_clients = _select_mesh_clients(self._clients, proposal.settings, daemon, overlay_addr)
         guests_in_file = self._policy.guests_by_address
         self._own_guests = [
             guest for guest in served_guests if not guest.is_from_file or guest.address in guests_in_file

@@ -10,7 +10,7 @@ from typing import BinaryIO, Final
 import click
 
 from wesher.admin.diagnosis.host.ingress_rules import judge_planned_ingress
-from wesher.admin.settings.applying import apply_plan
+from wesher.admin.settings.applying import apply_proposal
 from wesher.admin.settings.editing import (
     plan_edit,
     read_settings_in_force,
@@ -20,7 +20,7 @@ from wesher.admin.settings.editing import (
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.forwarding import update_forwarding
 from wesher.admin.settings.planning import (
-    SettingsPlan,
+    Proposal,
     review,
 )
 from wesher.cli.options import complete_service
@@ -92,11 +92,11 @@ def set(*, words: Sequence[str], source: BinaryIO | None, check: bool, force: bo
             require_container_settings(words, mesh)
             show(_UNCHANGED)
         else:
-            # --check changes nothing, so it may show a plan that would need --open.
-            with plan_edit(unit, words, mesh, say, may_open=may_open or check) as (file, plan):
+            # --check changes nothing, so it may show a proposal that would need --open.
+            with plan_edit(unit, words, mesh, say, may_open=may_open or check) as (file, proposal):
                 # Only a mesh file can tell us that another node must not relay, so without one, assume that all may.
                 may_relay = mesh.may_relay if mesh else lambda _: True
-                _carry_out(unit, file, plan, may_relay, check=check, force=force)
+                _carry_out(unit, file, proposal, may_relay, check=check, force=force)
     except ValueError as error:
         raise CommandError(str(error)) from None
 
@@ -111,20 +111,20 @@ def _read_mesh_file(source: BinaryIO) -> MeshFile:
 
 
 def _carry_out(
-    unit: str, file: SettingsFile, plan: SettingsPlan, may_relay: Callable[[str], bool], *, check: bool, force: bool
+    unit: str, file: SettingsFile, proposal: Proposal, may_relay: Callable[[str], bool], *, check: bool, force: bool
 ) -> None:
-    """Review the plan, apply it, and print what has changed.
+    """Review the proposal, apply it, and print what has changed.
 
-    With `check`, only print the plan, and exit with status 4 if it would change anything. `may_relay` takes another
+    With `check`, only print the proposal, and exit with status 4 if it would change anything. `may_relay` takes another
     node's name, and says whether that node is allowed to be a relay in place of this one.
     """
-    lines = list(_describe_changes(plan))
-    if not check and plan.opens_on_purpose:
+    lines = list(_describe_changes(proposal))
+    if not check and proposal.opens_on_purpose:
         lines.append("allow: stays empty on purpose, so every node can reach every port")
 
     if check or not lines:
         show("\n".join(lines) or _UNCHANGED)
-    for warning in review(plan, may_relay, force=force):
+    for warning in review(proposal, may_relay, force=force):
         warn(warning)
     if not lines:
         return
@@ -132,30 +132,30 @@ def _carry_out(
         sys.exit(4)
 
     activity = f"restarting {unit}.service" if force else f"restarting {unit}.service, and testing its tunnels"
-    restarts = plan.changed and plan.is_running and plan.reload is None
+    restarts = proposal.changed and proposal.is_running and proposal.reload is None
     with progress(activity, is_logged=True) if restarts else nullcontext():
-        outcome = apply_plan(unit, file, plan, say, force=force)
+        outcome = apply_proposal(unit, file, proposal, say, force=force)
     show("\n".join([*lines, outcome.text]))
 
     for warning in outcome.warnings:
         warn(warning)
-    if ALLOW in plan.changed:
-        for finding in judge_planned_ingress(plan.options):
+    if ALLOW in proposal.changed:
+        for finding in judge_planned_ingress(proposal.options):
             if finding.severity is not Severity.NOTE:
                 warn(finding.text)
     if outcome.affects_forwarding:
         update_forwarding(show)
 
 
-def _describe_changes(plan: SettingsPlan) -> Iterator[str]:
+def _describe_changes(proposal: Proposal) -> Iterator[str]:
     """Yield a line for each setting that gets another value, or that only changes in the file."""
-    for change in plan.changes:
+    for change in proposal.changes:
         if change.old != change.new:
             yield f"{change.option.name}: {change.describe(change.old)} -> {change.describe(change.new)}"
-        elif any(edit.option is change.option for edit in plan.edits):
+        elif any(edit.option is change.option for edit in proposal.edits):
             yield f"{change.option.name}: stays as it is, and its edit in the settings file is undone"
         else:
-            origin = "now" if change.option.env_var in list_marked(plan.text) else "no longer"
+            origin = "now" if change.option.env_var in list_marked(proposal.text) else "no longer"
             yield f"{change.option.name}: stays as it is, and {origin} comes from the file"
-    if plan.turns_filtering_off:
+    if proposal.turns_filtering_off:
         yield "this turns filtering off: every node can reach every port"

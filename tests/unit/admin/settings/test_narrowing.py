@@ -12,7 +12,7 @@ from privhelper.bounds import Address
 from wesher.admin.settings import applying, narrowing, planning
 from wesher.admin.settings.clients import Client
 from wesher.admin.settings.file import SettingsFile
-from wesher.admin.settings.planning import SettingsPlan
+from wesher.admin.settings.planning import Proposal
 from wesher.common.config.changes import check_settings, list_changes
 from wesher.common.config.settings import Settings
 from wesher.common.output.messages import CommandError
@@ -60,12 +60,12 @@ def test_only_the_helper_decides_whether_a_failed_restart_is_undone(
     file = SettingsFile(str(tmp_path / "settings"), str(tmp_path / "lock"))
     file.write("old")
     present = OWNER | {"WESHER_ALLOW": old}
-    plan = SettingsPlan(None, Settings(present), check_settings(present | NEW), list_changes(present, NEW), "new")
+    proposal = Proposal(None, Settings(present), check_settings(present | NEW), list_changes(present, NEW), "new")
     if is_kept:
-        assert narrowing.apply_narrowing("wesher", file, plan).warnings
+        assert narrowing.apply_narrowing("wesher", file, proposal).warnings
     else:
         with pytest.raises(CommandError):
-            narrowing.apply_narrowing("wesher", file, plan)
+            narrowing.apply_narrowing("wesher", file, proposal)
     assert (file.read(), file.is_on_trial) == ("new" if is_kept else "old", False)
 
 
@@ -80,7 +80,7 @@ def test_a_connection_can_be_named_by_its_address_whatever_the_agent_calls_it(mo
 
     present = OWNER | {"WESHER_ALLOW": "anna:22,eve"}
     service = Service((), present, {"ActiveState": "active"}, None)
-    plan = SettingsPlan(service, Settings(present), check_settings(present | NEW), list_changes(present, NEW), "")
+    proposal = Proposal(service, Settings(present), check_settings(present | NEW), list_changes(present, NEW), "")
     with pytest.raises(planning.CutsConnections):
-        list(narrowing.review_narrowing(plan, []))
-    assert list(narrowing.review_narrowing(plan, [str(thief)]))
+        list(narrowing.review_narrowing(proposal, []))
+    assert list(narrowing.review_narrowing(proposal, [str(thief)]))
