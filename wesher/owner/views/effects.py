@@ -298,11 +298,11 @@ def describe_effects(
     rows = []
     for effects, nodes in nodes_by_effects.items():
         label = ", ".join(nodes)
+        colour = Colour.WRONG if changes[nodes[0]].turns_filtering_off else None  # that is always the first effect
         for effect in effects:
-            turns_filtering_off = effect.startswith("TURNS")
-            colour = Colour.WRONG if turns_filtering_off else None
             rows.append((label, Span(effect, colour)))
             label = ""  # only the first of their rows names the nodes
+            colour = None
     return [terminal.Table(("NODES", "EFFECT"), rows)]
 
 
