@@ -93,8 +93,14 @@ def _narrow_hub(present: Hub, wanted: NodeConfig, spared: Collection[Guest], now
         if policy.list_grants(FromGuest(old.name.raw)) != policy.list_grants(FromGuest(new.name.raw)):
             continue
 
-        guest = replace(
-            old,
+        # Not a copy of `old`, so that a right which isn't named here is withdrawn.
+        guest = Guest(
+            name=old.name,
+            address=old.address,
+            public_key=old.public_key,
+            is_from_file=old.is_from_file,
+            is_expired=old.is_expired,
+            last_handshake_s=old.last_handshake_s,
             reach=tuple(dict.fromkeys(intersect(new.reach, old.reach))),
             has_names=old.has_names and (new.has_names or new.has_exit),  # an exit implies names
             has_exit=old.has_exit and new.has_exit,
