@@ -136,8 +136,9 @@ class Ports(tuple[PortRange, ...]):
         """Return the ranges as a rule has them: 22+8000-8099+53/udp."""
         return "+".join(map(str, self))
 
-    def describe(self) -> str:
-        """Return words such as `ports 80, 443`. If these ports include the other protocols, name what is left out."""
+    def describe(self, all_ports: str = "every port") -> str:
+        """Return words such as `ports 80, 443`. If these ports include the other protocols, say `all_ports`, and name
+        what is left out."""
         if self[0].first > 0:
             is_single = len(self) == 1 and self[0].first == self[0].last
             return f"port {self}" if is_single else f"ports {', '.join(map(str, self))}"
@@ -146,8 +147,8 @@ class Ports(tuple[PortRange, ...]):
         if missing_ports == ALL_PORTS:
             return "the protocols other than TCP and UDP"
         if missing_ports:
-            return f"every port except {', '.join(map(str, missing_ports))}"
-        return "every port"
+            return f"{all_ports} except {', '.join(map(str, missing_ports))}"
+        return all_ports
 
 
 NO_PORTS: Final = Ports()

@@ -634,7 +634,7 @@ def list_wrong_sources(policy: Policy, assertion: Grant, *, is_must_allow: bool)
 def describe_wrong_access(assertion: Grant, *, is_must_allow: bool) -> str:
     if is_must_allow:
         return f"cannot reach {assertion.target}"
-    return f"can reach {assertion.target}".replace("every port", "a port")
+    return f"can reach {assertion.target.describe(all_ports='a port')}"
 
 
 def _make_hint(file: MeshFile, source: str, node: str) -> str:

@@ -82,8 +82,11 @@ class Target(NamedTuple):
         return narrower._replace(ports=ports) if ports else None
 
     def __str__(self) -> str:
+        return self.describe()
+
+    def describe(self, all_ports: str = "every port") -> str:
         """Return words such as `ports 80, 443 of 192.168.7.0/24`."""
-        text = self.ports.describe()
+        text = self.ports.describe(all_ports)
         return text if self.destination is None else f"{text} of {self.destination}"
 
 
