@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.unit.owner import fake_system
 from tests.unit.owner.desk import Desk
 from wesher.common import waiting
 from wesher.common.service.running_helper import RunningHelper
@@ -32,9 +33,15 @@ def _answer_one_request(_rpc: LastingRpc, command: Sequence[str], *arguments: An
 
 
 @pytest.fixture
-def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Desk:
+def desk(
+    tmp_path: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> Desk:
     """This computer is the node `laptop`, and every wait takes a few rounds."""
-    desk = Desk(tmp_path, capsys)
+    desk = Desk(tmp_path, capsys, hosts_directory=tmp_path_factory.mktemp("hosts"))
+    fake_system.install(monkeypatch)
     monkeypatch.setattr(ssh, "exchange", desk.network.exchange)
     monkeypatch.setattr(connection, "exchange", desk.network.exchange)
     monkeypatch.setattr(LastingRpc, "start", _answer_one_request)

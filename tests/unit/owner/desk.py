@@ -8,6 +8,7 @@ import subprocess
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Any, NamedTuple
 
 import pytest
@@ -42,6 +43,7 @@ class Desk:
 
     directory: Path
     capture: pytest.CaptureFixture[str]
+    hosts_directory: Path
     network: FakeNetwork = field(default_factory=FakeNetwork)
     user: str = "anna"
     has_terminal: bool = True
@@ -91,7 +93,8 @@ class Desk:
         return self.passwords.pop(0)
 
     def add_host(self, name: str, **fields: Any) -> FakeHost:
-        self.network.hosts[name] = FakeHost(fields.pop("hostname", name), self.network, **fields)
+        directory = Path(mkdtemp(dir=self.hosts_directory))
+        self.network.hosts[name] = FakeHost(fields.pop("hostname", name), self.network, directory, **fields)
         return self.network.hosts[name]
 
     def add_new_host(self, name: str, **fields: Any) -> FakeHost:

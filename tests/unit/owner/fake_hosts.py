@@ -1,21 +1,21 @@
-"""Hosts for wesher-owner to log in to, behind a stand-in for ssh. The signatures are real.
+"""Hosts for wesher-owner to log in to, behind a stand-in for ssh.
 
-Like an agent, a host forgets revoked approvals and whatever a former owner has signed, refuses a batch with a foreign
-signature, and shows only one certificate. Gossip only carries statements to those that have no login.
+A host answers `wesher rpc` with the node's real code, from real files. Only what lies below that code is simulated: the
+operating system (fake_system.py) and the agent (fake_agent.py). Joining, health and `why` need a real network, so
+their outcomes are scripted here, as are those of the other commands that wesher-owner runs, such as `wesher upgrade`.
 """
 
 from __future__ import annotations
 
 import errno
-import json
 import re
 import secrets
 import shlex
+import shutil
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from hashlib import sha256
+from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any, Final
@@ -23,27 +23,29 @@ from typing import Any, Final
 from nacl.public import PrivateKey
 
 from privhelper.bounds import Address, Network
-from wesher.admin.connections.search import select
-from wesher.agent.api.topology import rules_report_to_json
-from wesher.agent.mesh.reports.rules_report import make_rules_report
+from tests.unit.owner import fake_agent
+from tests.unit.owner.fake_system import GUESTS_FILE, OWN_UNIT, RECORD_DIRECTORY, SETTINGS_FILE, running_on
+from wesher.admin.connections import files as record_files
+from wesher.admin.guests import link as guest_link
+from wesher.admin.rpc import requests
+from wesher.admin.settings.clients import Client
+from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.admission.statements import Certificate, Statements
-from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
-from wesher.common.config.changes import add_resets, check_settings, parse_changes
-from wesher.common.config.expiry import has_expired
+from wesher.common.admission.token import decode_token
+from wesher.common.config.changes import BY_VARIABLE, apply_changes, parse_changes
 from wesher.common.config.options import describe_value, parse_owners
-from wesher.common.config.start_options import build_pinned
+from wesher.common.config.settings import Settings
 from wesher.common.connections import entries
 from wesher.common.firewalls.ingress import Ingress
-from wesher.common.host import clock
-from wesher.common.parsing.bounded_json import parse_json
+from wesher.common.host import clock, files
 from wesher.common.policy.exit_filter import ExitFilter
-from wesher.common.policy.method import Method
-from wesher.common.rpc import diagnosis, protocol, rules_reports
-from wesher.common.rpc.key_proof import prove_possession
-from wesher.common.rpc.protocol import Applicant, Done, Facts, Guest, Member, Refusal, Running
-from wesher.common.rpc.sealing import unseal
+from wesher.common.rpc import diagnosis, protocol
+from wesher.common.rpc.protocol import Done, Facts, Guest, Member
+from wesher.common.service.instance import read_variables
 from wesher.common.wire.extensions import SignedStatement
-from wesher.common.wording.text import Name
+from wesher.gateway.guests import Guest as StoredGuest
+from wesher.gateway.guests import add_guest, read_link
+from wesher.gateway.rules import Forwarding
 from wesher.owner.process import Outcome
 from wesher.owner.remote.handshake import Probe
 from wesher.warden.addressing import derive
@@ -54,78 +56,96 @@ OK: Final = Outcome(0, b"", "")
 TIMED_OUT: Final = Outcome(255, b"", "ssh: connect to host 192.0.2.1 port 22: Connection timed out\r\n")
 WINDOW_TITLE: Final = "\x1b]0;title\a"
 
+_LAN_ADDRESS: Final = ip_address("192.168.200.1")
+_MANUAL_GUEST_NET: Final = ip_network("172.31.87.0/24")
 _MERGING: Final = threading.Lock()
-_REQUESTS: Final = [
-    kind for module in (protocol, diagnosis, entries) for kind in vars(module).values() if isinstance(kind, type)
-]
 
 
 def make_key() -> bytes:
     return secrets.token_bytes(32)
 
 
-def report_rules(name: str, settings: Mapping[str, str]) -> rules_reports.ReportedRules:
-    """Return what wesher-owner hears from a member that runs with these settings, by way of the real code. Raises
-    ValueError if no node would start with them."""
-    options = check_settings(settings)
-    report = make_rules_report(build_pinned(name, options), options.guests)
-    return parse_json(json.dumps(rules_report_to_json(report)).encode(), rules_reports.ReportedRules)
+# An agent looks at every other host for each answer, which would otherwise take a third of the tests' time.
+_parse_network: Final = lru_cache(ip_network)
+_parse_owners: Final = lru_cache(parse_owners)
+
+
+@lru_cache
+def _verify(statements: frozenset[SignedStatement], owners: tuple[bytes, ...], net: Network) -> Statements:
+    return Statements(signed for signed in statements if is_signed(owners, net, signed.statement, signed.signature))
 
 
 @dataclass(eq=False)
 class FakeHost:
     """`lie` changes its answers to `wesher rpc`. `faults` replace the commands or requests that begin with a text, and
-    may return None to let one through. `log` has those, and `received` all input."""
+    may return None to let one through. `log` has those, and `received` all input.
+
+    `settings` are those that it runs with. If a test changes them, they are also saved before the next request.
+    """
 
     hostname: str
     network: FakeNetwork
+    directory: Path
     is_installed: bool = True
     is_joined: bool = True
     is_container: bool = False
-    method: Method | None = None  # that its plans name
-    advertised_address: Address | None = None
-    is_hidden: bool = False
     has_login: bool = True
-    token: str = ""
     root: int = 10
     password: str = ""
     ssh_connection: str = ""
     release: str = "1.0.0-1"
     need: str = "amd64.run"
     settings: dict[str, str] = field(default_factory=lambda: {"WESHER_OVERLAY_NET": str(NET)})
-    from_file: set[str] = field(default_factory=set)
+
+    # The agent and the helper
+    advertised_address: Address = _LAN_ADDRESS
+    is_hidden: bool = False
+    can_reload: bool = False  # otherwise every change takes a restart
+    separates_subnets: bool = True  # unlike the helper of 1.0
+    token: str = ""
     private_key: PrivateKey = field(default_factory=PrivateKey.generate)
     key: bytes = b""  # the public one, unless the host lies about that
     gossip_key: bytes = field(default_factory=make_key)
     next_key: PrivateKey = field(default_factory=PrivateKey.generate)
     statements: set[SignedStatement] = field(default_factory=set)
-    guests: Sequence[Guest] = ()
-    guest_interface: protocol.GuestInterface | None = None
-    guest_key: bytes = field(default_factory=make_key)  # the private one
-    retired: protocol.Retired = field(default_factory=protocol.Retired)
-    known_guests: tuple[protocol.KnownGuest, ...] = ()
-    separates_subnets: bool = True
-    addresses: tuple[Address, ...] = ()  # outside the mesh
-    exit_filter: ExitFilter = field(default_factory=ExitFilter)
-    public_addresses: tuple[Address, ...] = ()
-    clock_lag_s: int = 0
-    probes: set[bytes] = field(default_factory=set)
-    networks: Sequence[Network] = ()
-    ingress: Ingress | None = None
     others: Sequence[Member] = ()
     lost: set[str] = field(default_factory=set)
-    lie: Callable[[Any], Any] = lambda answer: answer
-    examine: Callable[[Any], object] = lambda _: Done()  # answers the requests of `why`
+    restarts: int = 0
+
+    # The operating system
+    addresses: tuple[Address, ...] = ()  # outside the mesh
+    public_addresses: tuple[Address, ...] = ()
+    default_route_sources: tuple[Address, ...] = ()
+    ingress: Ingress | None = None
+    clock_lag_s: int = 0
+    clients: Sequence[Client] = ()  # of the present command's login
+    other_clients: Sequence[Client] = ()
+    peers: dict[str, str] | None = None  # of the guests' link, by key; None while that is down
+    port: int = 0  # of the guests' link
+    handshake_at: int = 0  # of each guest, or 0 for none
+    forwarding: Forwarding | None = None
+
+    # What its recorder has seen
     record: Sequence[entries.Entry] = ()
-    routed_since: entries.RoutedSince | None = None
-    rule_uses: entries.RuleUses = field(default_factory=lambda: entries.RuleUses(now=0))
+    routed_since: entries.RoutedSince | None = None  # by default, it has always had its present routes
+    surroundings: entries.Surroundings | None = field(default_factory=lambda: entries.Surroundings(since=0))
+
+    # What a test puts in place of the real answers, and what it learns
+    lie: Callable[[Any], Any] = lambda answer: answer
+    false_facts: dict[str, Any] = field(default_factory=dict)  # fields of `Facts`
+    examine: Callable[[Any], object] = lambda _: Done()  # answers the requests of `why`
+    rule_uses: entries.RuleUses | None = None
     faults: dict[str, Callable[[], Outcome | None]] = field(default_factory=dict)
     log: list[str] = field(default_factory=list)
     received: list[bytes] = field(default_factory=list)
     rules_at_approval: str | None = None
 
+    asked_unit: str = OWN_UNIT  # of the present request; only its own is installed
+    _saved_settings: dict[str, str] = field(default_factory=dict)  # the `settings` when the file last had them
+
     def __post_init__(self) -> None:
         self.key = self.key or bytes(self.private_key.public_key)
+        self.directory.mkdir(exist_ok=True)
 
     @property
     def name(self) -> str:
@@ -133,18 +153,18 @@ class FakeHost:
 
     @property
     def net(self) -> Network:
-        return ip_network(self.settings.get("WESHER_OVERLAY_NET", "10.0.0.0/8"))
+        return _parse_network(self.settings.get("WESHER_OVERLAY_NET", "10.0.0.0/8"))
 
     @property
     def owners(self) -> tuple[bytes, ...]:
-        return parse_owners(text) if (text := self.settings.get("WESHER_OWNER")) else ()
+        return _parse_owners(text) if (text := self.settings.get("WESHER_OWNER")) else ()
+
+    @property
+    def accepted_subnets(self) -> list[Network]:
+        return [route.network for route in Settings(self.settings).parse("accept-routes") or ()]
 
     def verify(self, owners: Sequence[bytes]) -> Statements:
-        return Statements(
-            signed
-            for signed in [*self.statements]
-            if is_signed((*owners,), self.net, signed.statement, signed.signature)
-        )
+        return _verify(frozenset(self.statements), tuple(owners), self.net)
 
     def find_certificate(self, owners: Sequence[bytes]) -> Certificate | None:
         for certificate in self.verify(owners).certificates:
@@ -169,25 +189,7 @@ class FakeHost:
             self.statements = {*self.statements, *statements}
             self.statements = {*self.verify(self.owners)}
 
-    def _list_members(self) -> Iterator[Member]:
-        for other in self.network.hosts.values():
-            if other is self or not other.is_joined:
-                continue
-            member = Member(name=Name(other.name), state="alive", address=other.address, public_key=other.key)
-            if other.key in self.verify(self.owners).revoked:
-                yield replace(member, state="revoked")
-            elif (signer := other.signer) in self.owners:
-                yield replace(member, signer=signer, token=Name(other.token) if other.token else None)
-            elif not self.owners or self.settings.get("WESHER_UNSIGNED") == "all":
-                yield member
-        yield from self.others
-
-    def _ask_member(self, name: Name) -> rules_reports.AskedMember:
-        report = None
-        if (other := self.network.hosts.get(name.raw)) and name.raw not in self.lost:
-            report = report_rules(other.name, other.settings)
-        is_live = any(member.name == name and member.is_live for member in self._list_members())
-        return rules_reports.AskedMember(name=name, is_live=is_live, rules=report)
+    # --- Its commands
 
     def run(self, words: list[str], data: bytes) -> Outcome:
         """Run a command with `data` as its input, unless sudo refuses the password."""
@@ -207,7 +209,11 @@ class FakeHost:
 
     def _run_unwrapped(self, words: list[str], data: bytes) -> Outcome:
         """Log a command that no longer has sudo or env in front, and run it unless one of the `faults` replaces it."""
-        request = protocol.decode(data, *_REQUESTS) if words == ["wesher", "rpc"] else None
+        self.asked_unit = OWN_UNIT
+        if words[:3] == ["wesher", "rpc", "--unit"]:
+            self.asked_unit = words[3]
+            words = words[:2]
+        request = requests.decode_request(data) if words == ["wesher", "rpc"] else None
         if request:
             line = type(request).__name__
         elif "id -u" in words[-1]:
@@ -252,16 +258,7 @@ class FakeHost:
 
             case ["wesher", "invite", "--installer"]:
                 output = "Welcome!\n#!/bin/sh\ntoken=wesher1_x # the member's\n"
-            case ["wesher", "invite", *_]:
-                contacts = (TokenContact(self.name, "192.0.2.1"),)
-                output = "Welcome!\n" + encode_token(
-                    Invitation(bytes(32), contacts, str(self.net), 7946, 51820, "", self.owners)
-                )
 
-            case ["wesher", "join", _]:
-                token = decode_token(data.decode())
-                self.is_joined = True
-                self.settings |= {"WESHER_OWNER": describe_value(token.owners), "WESHER_OVERLAY_NET": token.overlay_net}
             case ["wesher", "leave"]:
                 self.is_joined = False
             case ["wesher", "upgrade", *step]:
@@ -291,7 +288,7 @@ class FakeHost:
         """Two hidden nodes use the first public one as their relay."""
         hidden = {host.name for host in self.network.hosts.values() if host.is_hidden}
         relay = next((host.name for host in self.network.hosts.values() if not host.is_hidden), None)
-        for member in self._list_members():
+        for member, _ in fake_agent.list_members(self):
             if member.name.raw in self.lost:
                 continue
             yield f"tunnel {member.name}"
@@ -310,192 +307,27 @@ class FakeHost:
         if type(request).__module__ == diagnosis.__name__:
             return self.examine(request)
         match request:
-            case protocol.GetFacts():
-                facts = self._describe() if request.with_agent else replace(self._describe(), running=None)
-                return protocol.abridge(facts) if request.is_brief else facts
             case protocol.GetHealth():
                 return protocol.Health(problems=())
-            case entries.SearchRecord():
-                recent = [entry for entry in self.record if entry.last >= request.since]
-                return replace(select(recent, request, entries.MAX_TIME), routed_since=self.routed_since)
-            case entries.GetRuleUses():
+            case entries.GetRuleUses() if self.rule_uses is not None:
                 return self.rule_uses
-            case protocol.Deliver():
-                return self._accept_statements(request.statements)
-            case protocol.Invite():
-                return protocol.Token(text=self._run_command(["wesher", "invite"], b"").output.split()[-1].decode())
             case protocol.Join():
-                self._run_command(["wesher", "join", "--owner"], request.token.encode())
+                token = decode_token(request.token)
+                self.is_joined = True
+                self.settings |= {"WESHER_OWNER": describe_value(token.owners), "WESHER_OVERLAY_NET": token.overlay_net}
                 return Done()
-            case protocol.AskMembers():
-                return rules_reports.RulesReports(members=(*map(self._ask_member, request.names),))
-            case protocol.Apply() | protocol.Enrol() | protocol.GetPlan():
-                return self._answer_about_settings(request)
-            case (
-                protocol.CheckRename() | protocol.ChangeIdentity() | protocol.PrepareIdentity() | protocol.GetIdentity()
-            ):
-                return self._answer_about_identity(request)
-        return self._answer_about_guests(request)
 
-    def _accept_statements(self, statements: Sequence[SignedStatement]) -> Done | Refusal:
-        """Store the statements here and on the hosts without a login, unless one has a foreign signature."""
-        if not all(is_signed(self.owners, self.net, signed.statement, signed.signature) for signed in statements):
-            return Refusal(text="the signature is not an owner's")
+        answer = self.handle(request)
+        return replace(answer, **self.false_facts) if isinstance(answer, Facts) else answer
 
-        for host in self.network.hosts.values():
-            if host is self or not host.has_login:
-                host.merge(statements)
-        if self.rules_at_approval is None and self.find_certificate(self.owners):
-            self.rules_at_approval = self.settings.get("WESHER_ALLOW", "")
-        return Done()
-
-    def _answer_about_settings(self, request: Any) -> object:
-        match request:
-            case protocol.Apply() if request.digest != self._digest:
-                return Refusal(text="its settings have changed")
-            case protocol.Apply() | protocol.Enrol():
-                self.settings |= add_resets(dict(request.values), self.from_file)
-                self.settings |= dict(getattr(request, "identity", ()))
-                self.from_file = {variable for variable, value in request.values if value}
-            case protocol.GetPlan():
-                wanted = add_resets(dict(request.values), self.from_file)
-                present = []
-                for variable, wanted_value in wanted.items():
-                    value = self.settings.get(variable, "")
-                    if value != wanted_value:
-                        present.append((variable, value))
-                digest = None if self.is_container else self._digest
-                return protocol.Plan(present=tuple(present), digest=digest, method=self.method)
-        return Done()
-
-    def _answer_about_identity(self, request: Any) -> object:
-        match request:
-            case protocol.CheckRename():
-                return protocol.Losses()
-            case protocol.ChangeIdentity():
-                self.settings["WESHER_NODE_NAME"] = request.name.raw
-                if request.address:
-                    self.settings["WESHER_ADDRESS"] = str(request.address)
-                self.private_key, self.next_key = self.next_key, PrivateKey.generate()
-                self.key = bytes(self.private_key.public_key)
-                self.merge(request.statements[:2])
-                return protocol.Trying()
-            case protocol.PrepareIdentity():
-                proof = prove_possession(bytes(self.next_key), request.challenge)
-                return protocol.NewKeys(
-                    public_key=bytes(self.next_key.public_key), gossip_key=self.gossip_key, proof=proof
-                )
-            case protocol.GetIdentity():
-                return protocol.Identity(
-                    name=Name(self.name), address=self.address, public_key=self.key if self.owners else None
-                )
-        raise NotImplementedError(request)
-
-    def _answer_about_guests(self, request: Any) -> object:
-        """Answer a request about guests or probes. Any unknown request gets "done"."""
-        match request:
-            case protocol.RememberGuests():
-                self.known_guests = (*self.known_guests, *request.guests)
-            case protocol.CutOffGuests():
-                self.guests = [guest for guest in self.guests if guest.public_key not in request.keys]
-            case protocol.FilterExit():
-                self.exit_filter = request.exit_filter
-            case protocol.GetGuestKey():
-                return protocol.GuestKey(private_key=self.guest_key)
-            case protocol.EraseGuestKey():
-                self.guest_key = make_key()
-            case protocol.RetireGuests() | protocol.ServeGuests():
-                self._change_guests(request)
-
-            case protocol.AdmitProbe():
-                return self._admit_probe(request.public_key)
-            case protocol.DismissProbe():
-                self.probes.remove(request.public_key)
-        return Done()
-
-    def _admit_probe(self, key: bytes) -> protocol.ProbeAdmission:
-        interface = self.guest_interface
-        if interface is None or not interface.is_up:
-            return protocol.ProbeAdmission(public_key=None)
-        self.probes.add(key)
-        return protocol.ProbeAdmission(public_key=interface.public_key, port=interface.port)
-
-    def has_probe(self, key: bytes) -> bool:
-        return key in self.probes
-
-    def _change_guests(self, request: protocol.RetireGuests | protocol.ServeGuests) -> None:
-        if isinstance(request, protocol.RetireGuests):
-            keys = (*self.retired.keys, *request.keys)
-            addresses = (*self.retired.addresses, *request.addresses)
-            self.retired = protocol.Retired(keys=keys, addresses=addresses)
-            self.guests = [
-                guest for guest in self.guests if guest.public_key not in keys and guest.address not in addresses
-            ]
-            return
-
-        self.guests = request.guests
-        if request.sealed_key:
-            with suppress(ValueError):  # an impostor wouldn't admit that it has failed
-                self.guest_key = unseal(request.sealed_key, bytes(self.private_key))
-        key = bytes(PrivateKey(self.guest_key).public_key)
-        outer = (ip_address(request.host),) if request.host[:1].isdigit() else ()
-        outer += (self.advertised_address,) if self.advertised_address else ()
-        self.guest_interface = request.net and protocol.GuestInterface(
-            net=request.net, port=request.port, public_key=key, is_up=True, is_from_file=True, outer_addresses=outer
-        )
-
-    @property
-    def _digest(self) -> str:
-        return sha256(repr(self.settings).encode()).hexdigest()
-
-    def _list_applicants(self) -> Iterator[Applicant]:
-        for host in self.network.hosts.values():
-            if host.is_joined and host.signer not in self.owners:
-                yield Applicant(name=Name(host.name), public_key=host.key, gossip_key=host.gossip_key)
-
-    def _describe_agent(self) -> Running:
-        return Running(
-            net=self.net,
-            owners=self.owners,
-            unsigned=self.settings.get("WESHER_UNSIGNED", ""),
-            allow=self.settings.get("WESHER_ALLOW", ""),
-            guests=self.settings.get("WESHER_GUESTS", ""),
-            accept_routes=self.settings.get("WESHER_ACCEPT_ROUTES", ""),
-            public_key=self.key if self.owners else None,
-            gossip_key=self.gossip_key if self.owners else None,
-            address=self.address,
-            advertised_address=self.advertised_address,
-            is_hidden=self.is_hidden,
-            is_approved=self.find_certificate(self.owners) is not None,
-            members=(*self._list_members(),),
-            applicants=(*self._list_applicants(),),
-            statements=(*self.statements,),
-        )
-
-    def _describe(self) -> Facts:
-        running = self._describe_agent()
-        now = clock.wall() - self.clock_lag_s
-        return Facts(
-            version=self.release,
-            name=Name(self.name),
-            is_container=self.is_container,
-            is_member=self.is_joined,
-            settings=(*self.settings.items(),),
-            from_file=(*self.from_file,),
-            guests=tuple(replace(guest, is_expired=has_expired(guest.expires_at, now)) for guest in self.guests),
-            can_expire_guests=True,
-            clock_skew_s=self.clock_lag_s,
-            guest_interface=self.guest_interface,
-            retired=self.retired,
-            known_guests=self.known_guests,
-            separates_subnets=self.separates_subnets,
-            addresses=self.addresses,
-            exit_filter=self.exit_filter,
-            public_addresses=self.public_addresses,
-            networks=(*self.networks,),
-            ingress=self.ingress,
-            running=running if self.is_joined else None,
-        )
+    def handle(self, request: object) -> Any:
+        """Return the answer of wesher's real code, whatever this host would make of it."""
+        with running_on(self):
+            self._save_settings()
+            answer = requests.answer(self.asked_unit, request)
+            if not self.is_joined and not self.is_container:  # it has no other settings than the saved ones
+                self._load_settings()
+        return answer
 
     def lie_about_itself(self, **changes: Any) -> None:
         """Have it report these fields of `Running`."""
@@ -505,6 +337,140 @@ class FakeHost:
             return replace(answer, running=replace(answer.running, **changes)) if is_running else answer
 
         self.lie = lie
+
+    # --- Its files
+
+    def _save_settings(self) -> None:
+        if self.settings != self._saved_settings:
+            path = self.directory / SETTINGS_FILE
+            changes = dict.fromkeys(self._saved_settings, "")
+            for variable, value in self.settings.items():
+                changes[variable] = shlex.quote(value) if "$" in value else value
+            path.write_text(apply_changes(files.read_text(str(path)), changes))
+            self._saved_settings = dict(self.settings)
+
+    def _load_settings(self) -> None:
+        self.settings = read_variables(files.read_text(str(self.directory / SETTINGS_FILE)))
+        self._saved_settings = dict(self.settings)
+
+    def _read_own_facts(self) -> Facts:
+        facts: Facts = self.handle(protocol.GetFacts(with_agent=False))
+        return facts
+
+    @property
+    def guests(self) -> Sequence[Guest]:
+        return self._read_own_facts().guests
+
+    @property
+    def guest_interface(self) -> protocol.GuestInterface | None:
+        return self._read_own_facts().guest_interface
+
+    @property
+    def retired(self) -> protocol.Retired:
+        return self._read_own_facts().retired
+
+    @property
+    def known_guests(self) -> Sequence[protocol.KnownGuest]:
+        return self._read_own_facts().known_guests
+
+    @property
+    def exit_filter(self) -> ExitFilter | None:
+        return self._read_own_facts().exit_filter
+
+    @property
+    def guest_key(self) -> bytes:
+        """The private key of the guests' link, or b"" if there is none."""
+        text = files.read_text(str(self.directory / GUESTS_FILE))
+        return parse_public_key(read_link(text).private_key) if text else b""
+
+    @property
+    def probes(self) -> set[str]:
+        return {key for key, net in (self.peers or {}).items() if net == "(none)"}
+
+    def add_guest_by_hand(
+        self, name: str, reach: Sequence[Network] = (NET,), *, port: int = 51821, has_exit: bool = False
+    ) -> Address:
+        """Serve a guest as `sudo wesher guest add` does, and return its address."""
+        address = _MANUAL_GUEST_NET[2 + len(self.guests)]
+        guest = StoredGuest(name, encode_key(make_key()), address, tuple(reach), has_exit=has_exit)
+        with running_on(self):
+            old_text = files.read_text(GUESTS_FILE)
+            text = old_text or guest_link.make_initial_text(_MANUAL_GUEST_NET, port)
+            guest_link.serve(old_text, add_guest(text, guest))
+        return address
+
+    def lose_guest_files(self) -> None:
+        """Keep only the settings, as after a rebuild."""
+        for path in self.directory.iterdir():
+            if path.name != SETTINGS_FILE and path.is_file():
+                path.unlink()
+        self.peers = None
+
+    # --- What fake_system.py and fake_agent.py ask it
+
+    @property
+    def published(self) -> dict[str, str]:
+        """What its helper says that it runs with."""
+        known = {option.name: self.settings.get(variable) or option.default for variable, option in BY_VARIABLE.items()}
+        keys = {"public-key": encode_key(self.key), "gossip-key": encode_key(self.gossip_key)} if self.owners else {}
+        version = {"version": "1.1.0"} if self.separates_subnets else {}
+        return known | keys | version | {"interface": "wgoverlay", "node-name": self.name}
+
+    @property
+    def is_recording(self) -> bool:
+        return bool(self.published["allow"]) and not self.is_container
+
+    def read_clock(self, now: float) -> float:
+        return now - self.clock_lag_s
+
+    def has_probe(self, key: bytes) -> bool:
+        return encode_key(key) in (self.peers or {})
+
+    @property
+    def is_asked_unit_running(self) -> bool:
+        return self.is_joined and self.asked_unit == OWN_UNIT
+
+    @property
+    def is_agent_hung(self) -> bool:
+        return False
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the other agents take it for failed."""
+        return False
+
+    @property
+    def is_disk_full(self) -> bool:
+        return False
+
+    def reload(self, settings: Mapping[str, str]) -> None:
+        """Run with these settings, which are those in its file."""
+        self.settings = dict(settings)
+        self._saved_settings = dict(settings)
+
+    def start(self) -> None:
+        self.restarts += 1
+        self._load_settings()
+
+    def make_link_key(self) -> str:
+        return encode_key(make_key())
+
+    def sync_record(self) -> bool:
+        """Have its recorder write down what it has seen, and return whether it has one."""
+        directory = self.directory / RECORD_DIRECTORY
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir()
+        for entry in self.record:
+            with open(record_files.locate_day(str(directory), entry.last), "a") as day:
+                day.write(record_files.encode_line(entry))
+
+        routed_since = self.routed_since
+        if routed_since is None:
+            routed_since = tuple((subnet, 0) for subnet in self.accepted_subnets)
+        now = int(clock.wall())
+        state = record_files.State(since=0, until=now, routed_since=routed_since, surroundings=self.surroundings)
+        record_files.write_state(str(directory), state)
+        return self.is_recording
 
 
 @dataclass(eq=False)

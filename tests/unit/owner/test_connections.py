@@ -16,7 +16,7 @@ from tests.unit.owner.views.report.reading import parse, read
 from wesher.common.admission.encoding import encode_key
 from wesher.common.connections.entries import DAY_S, Connection, Gap, RuleUse, RuleUses
 from wesher.common.mesh_file.parser import parse_mesh_file
-from wesher.common.rpc.protocol import KnownGuest
+from wesher.common.rpc.protocol import KnownGuest, RememberGuests
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 
@@ -107,7 +107,7 @@ def test_a_typo_does_not_pass_for_an_empty_answer(desk: Desk) -> None:
 def test_a_guest_that_a_node_only_knows_by_address_gets_its_name(desk: Desk, hosts: list[FakeHost]) -> None:
     db1, hub, _ = hosts
     address = ip_address("172.27.80.2")
-    hub.known_guests = (KnownGuest(name=Name("bob-phone"), public_key=make_key(), address=address),)
+    hub.handle(RememberGuests(guests=(KnownGuest(name=Name("bob-phone"), public_key=make_key(), address=address),)))
     db1.record = [replace(db1.record[0], source=None, address=address, kind="other", is_admitted=False)]
     (entry,) = ask(desk, "--from 'bob-*' --to db1")["connections"]
     assert (entry["source"], entry["kind"]) == ("bob-phone", "guest")
@@ -130,7 +130,7 @@ def test_the_report_lists_the_unused_rules_first_and_names_who_cannot_tell(desk:
     hosts[0].rule_uses = RuleUses(now=NOW, uses=uses)
     hosts[1].faults["GetRuleUses"] = lambda: TIMED_OUT
     page = parse(desk.succeed("report").out)
-    assert read(page, "section[@id='usage']//tbody/tr/th") == ["unused", "gap", "used", "open", "any"]
+    assert read(page, "section[@id='usage']//tbody/tr/th") == ["unused", "gap", "web*:5432", "used", "open", "any"]
     assert read(page, "section[@id='usage']/header/span") == ["1 rule unused for 30 days."]
 
 
@@ -138,24 +138,24 @@ def test_the_time_in_which_a_node_admitted_no_guest_is_a_gap_in_their_refusals(
     desk: Desk, hosts: list[FakeHost]
 ) -> None:
     """Such a node's WireGuard drops their packets, so its rules never see them."""
-    db1, hub, _ = hosts
+    db1, _, web2 = hosts
     desk.succeed(f"guest add bob-phone --via web1 --endpoint 192.0.2.1 --public-key {encode_key(make_key())}")
     net = parse_mesh_file(desk.file.read_bytes()).inventory.guest_nets["web1"].net
-    db1.routed_since = hub.routed_since = ()
-    assert list_gaps(ask(desk)) == {("db1", "unrouted")}
+    assert list_gaps(ask(desk)) == {("db1", "unrouted"), ("web2", "unrouted")}
     assert list_gaps(ask(desk, "--from web2")) == set()
     assert "No such connection was made" in desk.succeed("connections --from bob-phone --to db1").out
 
-    db1.routed_since = ((net, NOW - 2 * DAY_S),)
+    db1.routed_since = web2.routed_since = ((net, NOW - 2 * DAY_S),)
     assert (ask(desk, "--since 3d")["complete"], ask(desk, "--since 1d")["complete"]) == (False, True)
 
 
-def test_revoking_a_hubs_only_guest_does_not_hide_that_gap(desk: Desk, hosts: list[FakeHost]) -> None:
-    db1, hub, _ = hosts
+@pytest.mark.usefixtures("hosts")
+def test_revoking_a_hubs_only_guest_does_not_hide_that_gap(desk: Desk) -> None:
     desk.succeed(f"guest add bob-phone --via web1 --endpoint 192.0.2.1 --public-key {encode_key(make_key())}")
     desk.succeed("revoke bob-phone")
-    db1.routed_since = hub.routed_since = ()
-    assert list_gaps(ask(desk)) == list_gaps(ask(desk, "--from bob-phone")) == {("db1", "unrouted")}
+    assert (
+        list_gaps(ask(desk)) == list_gaps(ask(desk, "--from bob-phone")) == {("db1", "unrouted"), ("web2", "unrouted")}
+    )
 
 
 def test_the_report_shows_a_rule_with_the_group_that_the_file_names(desk: Desk, hosts: list[FakeHost]) -> None:

@@ -17,7 +17,6 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.connections.entries import (
     DAY_S,
     Connection,
-    Excerpt,
     Gap,
     RuleUse,
     RuleUses,
@@ -33,9 +32,8 @@ DENIAL = "No such connection was made"
 
 def see(host: FakeHost, *sightings: Sighting, since: int = 0) -> None:
     """Have the host's recorder remember these surroundings."""
-    surroundings = Surroundings(since=since, sightings=sightings)
+    host.surroundings = Surroundings(since=since, sightings=sightings)
     host.routed_since = ((ip_network("172.16.0.0/12"), 0),)
-    host.lie = lambda answer: replace(answer, surroundings=surroundings) if isinstance(answer, Excerpt) else answer
 
 
 def sight(kind: str, network: object, name: str = "", last: int | None = None) -> Sighting:
@@ -118,7 +116,7 @@ def test_a_node_whose_earlier_addresses_are_unknown_is_a_gap_if_there_is_a_gatew
     desk.append(f'["gw*"]\nroutes = ["{OFFICE}"]')
     assert (ask(desk, "--to db1"), ask(desk, "--to db1 --since 30m")) == (([], {("db1", "detour")}), ([], set()))
 
-    hosts[0].lie = lambda answer: answer  # version 1.0.0
+    hosts[0].surroundings = None  # version 1.0.0
     assert ask(desk, "--to db1 --since 30m") == ([], {("db1", "detour")})
 
 
@@ -143,7 +141,7 @@ def test_a_connection_through_an_exit_is_found_at_the_hub(desk: Desk, hosts: lis
 def test_the_exit_of_a_hub_with_version_1_0_0_is_a_gap(desk: Desk, hosts: list[FakeHost]) -> None:
     db1, gw1, _ = hosts
     add_exit_guest(desk, db1)
-    gw1.lie = lambda answer: answer
+    gw1.surroundings = None
     for options in ("--to db1", "--to 93.184.215.14", "--from bob-mac"):
         assert ask(desk, options) == ([], {("gw1", "exit")})
     assert ask(desk, "--from web1 --to db1") == ask(desk, f"--to {db1.address}") == ([], set())

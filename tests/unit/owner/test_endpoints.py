@@ -4,6 +4,7 @@ ones."""
 from __future__ import annotations
 
 import json
+import re
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -168,8 +169,7 @@ def test_a_failure_to_dismiss_the_probe_changes_no_result(office: Office) -> Non
 
 
 def test_a_rebuilt_hub_cuts_its_guests_off_until_the_next_apply(office: Office) -> None:
-    office.hub.guests = ()
-    office.hub.guest_interface = None
+    office.hub.lose_guest_files()
     assert office.check() == (4, Result.NOT_SERVED)
     assert "bob-phone" in office.read_hub_status()["problems"][0]
 
@@ -185,7 +185,8 @@ def test_an_apply_that_restores_the_key_tests_the_endpoint(office: Office, silen
 
 
 def test_a_new_port_is_dead_until_it_is_applied(office: Office) -> None:
-    office.hub.guest_interface = replace(office.hub.guest_interface, port=51900)
+    office.desk.file.write_text(re.sub(r'(guest-endpoint = "[^:"]*).*', r'\1:51900"', office.desk.file.read_text()))
+    office.desk.succeed("trust")
     assert office.desk.run("guest config bob-phone").status == 4
 
 
@@ -231,7 +232,7 @@ def test_a_silent_guest_is_not_seen_since_its_hub_has_started(
     assert since in office.desk.succeed("status").out
     assert since in office.desk.succeed("report").out
 
-    office.hub.guests = [replace(guest, last_handshake_s=600) for guest in office.hub.guests]
+    office.hub.handshake_at = int(time.time()) - 600
     assert since not in office.desk.succeed("status").out
     assert since not in office.desk.succeed("report").out
 

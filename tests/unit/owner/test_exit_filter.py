@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import tomllib
-from dataclasses import replace
 from ipaddress import IPv4Address
 from typing import Final
 
@@ -14,7 +13,7 @@ from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import make_key
 from wesher.common.admission.encoding import encode_key
 from wesher.common.policy.exit_filter import ExitFilter
-from wesher.common.rpc.protocol import Facts, Refusal, encode
+from wesher.common.rpc.protocol import FilterExit, Refusal, encode
 from wesher.owner.process import Outcome
 from wesher.owner.remote import paths
 
@@ -72,7 +71,7 @@ def test_a_hub_whose_router_has_a_new_address_differs_until_apply_closes_that(de
 
 
 def test_the_filter_is_in_place_before_a_guest_is_admitted(desk: Desk) -> None:
-    desk.network.hosts["hub1"].exit_filter = ExitFilter()
+    desk.network.hosts["hub1"].handle(FilterExit(exit_filter=ExitFilter()))
     desk.network.hosts["hub1"].faults["FilterExit"] = lambda: Outcome(0, encode(Refusal(text="disk full")), "")
     assert desk.run(f"guest add carl-pc --exit --public-key {encode_key(make_key())}").status == 1
     assert not desk.network.list_hosts_that_ran("ServeGuests")
@@ -80,14 +79,14 @@ def test_the_filter_is_in_place_before_a_guest_is_admitted(desk: Desk) -> None:
 
 def test_apply_fails_for_an_exit_that_reports_no_filter(desk: Desk) -> None:
     hub = desk.network.hosts["hub1"]
-    hub.lie = lambda answer: replace(answer, exit_filter=None) if isinstance(answer, Facts) else answer
+    hub.false_facts["exit_filter"] = None
     done = desk.run("apply")
     assert (done.status, "the exit of hub1 still differs" in done.screen) == (1, True)
 
 
 def test_the_plan_for_an_empty_filter_names_what_it_closes(desk: Desk) -> None:
     hub = desk.network.hosts["hub1"]
-    hub.exit_filter = ExitFilter()
+    hub.handle(FilterExit(exit_filter=ExitFilter()))
     assert "the exit of hub1 lets bob-mac through" in desk.succeed("access db1:5432 --from bob-mac").out
     done = desk.run("plan --json")
     changes = {change["guest"]: change["change"] for change in json.loads(done.out)["guests"]}
@@ -234,7 +233,7 @@ def test_the_guard_keeps_a_login_that_goes_through_the_exit(
     desk.append('["hub*"]\nallow = ["bob-mac:22"]')
     desk.succeed("apply")
 
-    hub.exit_filter = ExitFilter()
+    hub.handle(FilterExit(exit_filter=ExitFilter()))
     hub.ssh_connection = f"{own_address} 40000 {hub.address} 22\n"
     desk.network.configurations["hub1"] = f"hostname {hub.address}\n"
     source = IPv4Address("192.168.64.2") if is_in_virtual_machine else own_address

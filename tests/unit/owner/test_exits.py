@@ -11,8 +11,6 @@ import pytest
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import make_key
 from wesher.common.admission.encoding import encode_key
-from wesher.common.rpc.protocol import Guest
-from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 from wesher.owner.remote import paths
 from wesher.owner.remote.connection import Connection
@@ -56,7 +54,7 @@ def test_access_says_that_an_exit_leads_to_the_nodes_public_addresses(
 
 
 def test_access_says_so_of_a_guest_that_was_added_by_hand(desk: Desk) -> None:
-    desk.network.hosts["web1"].guests = [Guest(name=Name("tablet"), reach=(), has_exit=True)]
+    desk.network.hosts["web1"].add_guest_by_hand("tablet", reach=(), has_exit=True)
     lines = desk.succeed("access --from tablet").out.splitlines()
     assert [line for line in lines if "public address" in line and "web1" in line]
 

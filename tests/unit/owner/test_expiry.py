@@ -14,6 +14,7 @@ import pytest
 
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import FakeHost, make_key
+from tests.unit.owner.fake_system import read_clock
 from wesher.common.admission.encoding import encode_key
 from wesher.common.host import clock
 from wesher.common.rpc.protocol import Refusal, encode
@@ -54,7 +55,7 @@ def office(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> Office:
     """carl may reach web1 for a week."""
     desk.network.configurations["hub1"] = "hostname 45.33.1.1\n"
     office = Office(desk, desk.own("hub1", "web1")[0])
-    monkeypatch.setattr(clock, "wall", lambda: office.now)
+    monkeypatch.setattr(clock, "wall", lambda: read_clock(office.now))
     desk.append('["*"]\nallow = ["anna*:22"]\n["web*"]\nallow = ["carl:22+443"]')
     desk.succeed("apply")
     assert office.add("anna-mac").status == 0
@@ -84,14 +85,18 @@ def test_every_view_says_expired_once_the_time_has_passed_and_none_calls_it_drif
     def list_views() -> list[str]:
         return [desk.succeed(words).out for words in ("status", "access --from carl", "report")]
 
+    def read_report_without_usage() -> str:
+        """That section lists web1's rules, and the one for carl stays."""
+        return re.sub(r'(?s)<section id="usage".*?</section>', "", desk.succeed("report").out)
+
     assert [(NEXT_WEEK in view, "expired" in view) for view in list_views()] == [(True, False)] * 3
     assert office.read_json("access --from carl")["rules"]
-    assert "443" in desk.succeed("report").out
+    assert "443" in read_report_without_usage()
 
     office.now += 7 * DAY_S
     assert ["expired" in view for view in list_views()] == [True] * 3
     assert not office.read_json("access --from carl")["rules"]
-    assert "443" not in desk.succeed("report").out
+    assert "443" not in read_report_without_usage()
     guests = office.read_json("status")["guests"]
     assert [(guest["expires"], guest["expired"]) for guest in guests] == [(None, False), (NEXT_WEEK, True)]
     desk.succeed("plan")

@@ -241,12 +241,13 @@ def test_any_marker_of_a_merge_conflict_is_called_one(desk: Desk, marker: str) -
 
 
 def test_a_new_unit_is_reviewed_before_any_login(desk: Desk) -> None:
-    desk.own("db1")
+    (db1,) = desk.own("db1")
     desk.append('unit = "wesher@lab"')
     assert (desk.run("status").status, desk.network.log) == (1, [])
     assert "wesher@lab" in desk.succeed("trust").asked[0]
-    desk.network.hosts["db1"].faults["wesher rpc --unit wesher@lab"] = lambda: Outcome(1, b"", "run: sudo wesher leave")
+    db1.faults["GetFacts"] = lambda: Outcome(1, b"", "run: sudo wesher leave")
     assert "sudo wesher leave --interface lab" in desk.run("plan").screen
+    assert db1.asked_unit == "wesher@lab"
 
 
 @pytest.mark.parametrize(

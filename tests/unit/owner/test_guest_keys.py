@@ -311,7 +311,10 @@ def test_a_key_that_the_file_has_lost_is_retired_all_the_same(team: Team) -> Non
 def test_a_node_cannot_have_a_guest_revoked_by_claiming_its_key(team: Team) -> None:
     team.add("bob-mac")
     guests_key = team.read("bob-mac")["public-key"]
-    team.hub1.guest_interface = replace(team.hub1.guest_interface, public_key=parse_public_key(guests_key))
+    team.hub1.false_facts["guest_interface"] = replace(
+        team.hub1.guest_interface, public_key=parse_public_key(guests_key)
+    )
+    team.hub1.faults["ServeGuests"] = team.hub1.false_facts.clear  # it owns up to the new key
     team.desk.succeed("guest new-key hub1")
     assert guests_key not in team.desk.read_record()
 
@@ -338,7 +341,10 @@ def test_a_retired_key_that_is_still_in_use_is_a_failure_and_goes_to_no_new_devi
 def test_a_false_record_of_a_guest_does_not_get_the_guest_key_retired(team: Team) -> None:
     team.add("bob-mac")
     (known,) = team.web1.known_guests
-    team.web1.known_guests += (replace(known, public_key=team.hub1.guest_interface.public_key),)
+    team.web1.false_facts["known_guests"] = (
+        known,
+        replace(known, public_key=team.hub1.guest_interface.public_key),
+    )
     team.desk.succeed("revoke bob-mac")
     team.desk.succeed("apply")
     team.add("bob-phone")
@@ -368,8 +374,10 @@ def test_a_login_that_leads_to_the_stolen_machine_gives_it_no_key(team: Team, si
 def test_a_commit_and_a_node_cannot_choose_a_new_key_between_them(team: Team) -> None:
     team.add("bob-mac")
     private_key = team.hub1.guest_key
-    team.web1.guest_key = PRIVATE_KEY
-    team.web1.guest_interface = replace(team.hub1.guest_interface, public_key=PUBLIC_KEY, is_up=False, is_dormant=True)
+    team.web1.faults["GetGuestKey"] = lambda: Outcome(0, encode(GuestKey(private_key=PRIVATE_KEY)), "")
+    team.web1.false_facts["guest_interface"] = replace(
+        team.hub1.guest_interface, public_key=PUBLIC_KEY, is_up=False, is_dormant=True
+    )
     team.change(team.read("hub1")["guest-key"], encode_key(PUBLIC_KEY))
     for _ in range(2):
         assert team.desk.run("apply").status == 1

@@ -18,7 +18,7 @@ from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost, make_key
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.parser import parse_mesh_file
-from wesher.common.rpc.protocol import Done, Facts, Guest, GuestInterface, Member, Refusal, encode
+from wesher.common.rpc.protocol import Done, Facts, Member, Refusal, encode
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 
@@ -219,7 +219,7 @@ def test_a_node_that_is_offline_does_not_cost_the_configuration(team: Team) -> N
 
 def test_a_guest_that_has_lost_its_tunnel_gets_it_back_only_after_the_new_rules(team: Team) -> None:
     team.add("bob-mac")
-    team.hub1.guest_interface = replace(team.hub1.guest_interface, is_up=False)
+    team.hub1.peers = None
     team.commit(team.desk.file.read_text().replace(":443", ":8443"))
     team.web1.faults["Apply"] = lambda: TIMED_OUT
     assert (team.desk.run("apply").status, team.served) == (1, [])
@@ -310,7 +310,7 @@ def test_a_guest_that_a_colleague_has_moved_is_not_reported_as_cut_off(team: Tea
         members=(Member(name=Name("db1"), state="alive", subnets=(ip_network("10.99.0.0/24"),)),)
     )
     assert team.desk.run("revoke bob-mac").status == 1
-    assert not team.web1.settings["WESHER_GUESTS"]
+    assert "WESHER_GUESTS" not in team.web1.settings
 
 
 def test_a_guest_whose_rename_is_pending_is_revoked_everywhere_by_the_name_that_it_still_has(team: Team) -> None:
@@ -493,7 +493,6 @@ def test_a_new_subnet_means_a_new_configuration(team: Team) -> None:
         (SERVES, "", False),
         (f'{SERVES}\nallow = ["@bob:445"]', "", False),
         (f'{SERVES}\nallow = ["bob-*:192.168.7.50:445"]', "", True),
-        (f'{SERVES}\nallow = ["bob-*:192.168.8.0/24"]', "", False),
         (f'{SERVES}\nallow = ""', "", True),
         (SERVES, f'{SERVES}\nallow = ["@bob:192.168.7.0/24:445"]', False),
         (f'{ACCEPTS}\nallow = ["@bob:445"]', SERVES, False),
@@ -504,7 +503,6 @@ def test_a_new_subnet_means_a_new_configuration(team: Team) -> None:
         "no right",
         "a port of the hub itself",
         "one host",
-        "another subnet",
         "no rules",
         "a right at a gateway that the hub does not use",
         "a right only on the hub",
@@ -523,8 +521,16 @@ def test_a_guest_routes_a_subnet_only_if_it_may_have_a_right_there(
     assert [str(network) for network in team.hub1.guests[0].reach] == routes
 
 
+def test_a_right_in_one_subnet_routes_no_other(team: Team) -> None:
+    team.desk.append('["hub*"]\nroutes = ["192.168.7.0/24", "192.168.8.0/24"]\nallow = ["bob-*:192.168.8.0/24"]\n')
+    team.desk.succeed("apply")
+    team.add("bob-mac")
+    assert f"AllowedIPs = {NET}, 192.168.8.0/24\n" in (team.outside / "bob-mac.conf").read_text()
+    assert team.list_routes("bob-mac") == [str(NET), "192.168.8.0/24"]
+
+
 def test_both_plans_name_the_device_to_edit_when_a_rule_gives_it_a_subnet(team: Team) -> None:
-    team.desk.append(f'["hub*"]\n{ACCEPTS}\n["web1*"]\n{SERVES}\n')
+    team.desk.append(f'["hub*"]\n{ACCEPTS}\n["web1*"]\nroutes = ["192.168.7.0/24", "192.168.9.0/24"]\n')
     team.desk.succeed("apply")
     team.add("anna-mac", "bob-mac")
     assert team.try_add("bob-phone", "--exit").status == 0
@@ -543,10 +549,7 @@ def test_both_plans_name_the_device_to_edit_when_a_rule_gives_it_a_subnet(team: 
 
 
 def test_a_guest_that_was_added_by_hand_is_drift_until_the_printed_section_adopts_it(team: Team) -> None:
-    net = ip_network("172.31.87.0/24")
-    key = bytes(PrivateKey(team.hub1.guest_key).public_key)
-    team.hub1.guest_interface = GuestInterface(net=net, port=500, public_key=key, is_up=True, is_from_file=False)
-    team.hub1.guests = [Guest(name=Name("Bob@Mac"), reach=(NET,), address=net[9], public_key=make_key())]
+    team.hub1.add_guest_by_hand("Bob@Mac", port=500)
     assert team.list_reached("bob*") == {("db1", "5432")}
     team.assert_refused(f"guest add anna-mac --via hub1 --output {team.outside}/new.conf")
     done = team.desk.run("plan")
@@ -571,10 +574,10 @@ def test_a_member_without_a_login_is_named_until_it_knows_the_guests(team: Team,
 
 
 def test_the_guests_network_avoids_those_of_the_hosts(team: Team) -> None:
-    team.web1.networks = [ip_network("10.63.0.0/16")]
+    team.web1.default_route_sources = (ip_address("10.63.0.5"),)
     team.assert_refused(f"guest add bob-mac --via hub1 --net 10.63.4.0/24 --output {team.outside}/new.conf")
     team.add("bob-mac")
-    assert ip_address(team.read("bob-mac")["address"]) not in team.web1.networks[0]
+    assert ip_address(team.read("bob-mac")["address"]) not in ip_network("10.63.0.0/16")
 
 
 def test_the_guests_network_replaces_no_route_that_was_set_by_hand(team: Team) -> None:
@@ -588,7 +591,7 @@ def test_the_guests_network_replaces_no_route_that_was_set_by_hand(team: Team) -
 def test_guests_go_with_a_removed_node(team: Team) -> None:
     team.add("bob-mac")
     assert "bob-mac" in team.desk.succeed("remove hub1").asked[0]
-    assert not any((team.served, team.read("bob-mac"), team.web1.settings["WESHER_ACCEPT_ROUTES"]))
+    assert not any((team.served, team.read("bob-mac"), team.web1.settings.get("WESHER_ACCEPT_ROUTES")))
     team.desk.succeed("plan")
 
 
@@ -630,7 +633,7 @@ def test_a_rebuilt_serving_node_learns_of_earlier_revocations(team: Team) -> Non
     team.add("bob-mac")
     team.desk.succeed("remove bob-mac")
     retired = team.hub1.retired
-    team.hub1.guest_interface, team.hub1.retired = None, replace(retired, keys=(), addresses=())
+    team.hub1.lose_guest_files()
     team.desk.succeed("apply")
     assert team.hub1.retired == retired
 
@@ -658,7 +661,7 @@ def test_removing_a_guest_closes_the_other_nodes_while_its_own_is_away(team: Tea
     team.add("bob-mac")
     team.hub1.faults[""] = lambda: TIMED_OUT
     assert team.desk.run("remove @bob").status == 1
-    assert not team.web1.settings["WESHER_GUESTS"]
+    assert "WESHER_GUESTS" not in team.web1.settings
     team.hub1.faults.clear()
     team.desk.succeed("remove @bob")
     assert (team.served, "bob-mac" in team.desk.file.read_text()) == ([], False)

@@ -113,7 +113,7 @@ def test_a_rename_only_warns_of_a_login_by_address_if_the_address_changes(desk: 
     desk.network.configurations["web1"] = f"hostname {old_address}\n"
     log_in_through_mesh(web1)
     if is_address_fixed:
-        web1.settings["WESHER_ADDRESS"] = old_address
+        web1.settings |= {"WESHER_ADDRESS": old_address, "WESHER_STATIC_ADDRESSES": "true"}
     desk.file.write_text('[web1]\nssh = "web1"\n')
     desk.succeed("trust")
 

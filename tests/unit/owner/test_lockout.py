@@ -10,10 +10,9 @@ import pytest
 import tomlkit
 
 from tests.unit.owner.desk import Desk
-from tests.unit.owner.fake_hosts import NET, FakeHost, make_key
+from tests.unit.owner.fake_hosts import FakeHost, make_key
 from wesher.common.admission.encoding import encode_key
-from wesher.common.rpc.protocol import Guest, Retired
-from wesher.common.wording.text import Name
+from wesher.common.rpc.protocol import Retired
 
 RULES = """
 ["*"]
@@ -75,7 +74,7 @@ def test_a_subnet_an_exit_or_a_name_that_a_login_needs_only_goes_if_its_source_i
 
     def describe_way_in() -> object:
         gateway = network.hosts["gw1"].settings
-        return network.hosts["hub1"].guests[0], gateway["WESHER_ROUTES"], gateway["WESHER_ALLOW"]
+        return network.hosts["hub1"].guests[0], gateway.get("WESHER_ROUTES"), gateway["WESHER_ALLOW"]
 
     before = describe_way_in()
     assert (desk.run("apply --yes").status, describe_way_in()) == (1, before)
@@ -165,8 +164,7 @@ def test_the_only_gateway_on_the_way_to_a_node_needs_its_source_named_too(desk: 
 
 def test_a_guest_that_was_added_by_hand_is_spared_if_it_carries_a_login(desk: Desk, hub1: FakeHost) -> None:
     gw1 = desk.network.hosts["gw1"]
-    address = desk.network.source_address = ip_address("172.31.87.2")
-    gw1.guests = [Guest(name=Name("mine"), reach=(NET,), address=address, public_key=make_key())]
+    desk.network.source_address = gw1.add_guest_by_hand("mine")
     assert desk.run("revoke mine bob-phone --yes").status == 1
     assert (list_served(gw1), list_served(hub1)) == (["mine"], ["anna-mac"])
     desk.succeed("revoke mine --yes --cut-off mine")
@@ -177,7 +175,7 @@ def test_a_node_that_calls_the_owners_guest_revoked_keeps_no_other_from_closing(
     hosts = desk.network.hosts
     desk.network.source_address = ip_address(find_address(desk, "anna-mac"))
     desk.network.configurations["db1"] = f"hostname {hosts['db1'].address}\n"
-    hosts["gw1"].retired = Retired(keys=(hub1.guests[0].public_key,))
+    hosts["gw1"].false_facts["retired"] = Retired(keys=(hub1.guests[0].public_key,))
     commit(desk, r', "bob\*:443"', "")
     assert desk.run("apply --yes").status == 1
 

@@ -96,7 +96,8 @@ def test_access_shows_the_files_rules_only_for_members_that_have_them(desk: Desk
 
 
 def test_a_mesh_without_an_owner_is_not_asked(desk: Desk) -> None:
-    del desk.network.hosts["db1"].settings["WESHER_OWNER"]
+    db1 = desk.network.hosts["db1"]
+    db1.settings = {"WESHER_OVERLAY_NET": str(db1.net)}
     desk.add_host("anna")
     desk.file.write_text('[db1]\nssh = "db1"\n[anna]\nssh = false')
     desk.succeed("trust")

@@ -153,7 +153,7 @@ def db1(desk: Desk) -> FakeHost:
 
 def test_revoking_a_guest_leaves_no_drift(desk: Desk, db1: FakeHost) -> None:
     assert "wesher-owner apply" not in desk.succeed("revoke anna-mac --yes").screen
-    assert not db1.settings["WESHER_GUESTS"]
+    assert "WESHER_GUESTS" not in db1.settings
     desk.succeed("status")
 
 
@@ -181,7 +181,7 @@ def test_a_revoked_guests_rights_pass_to_no_machine_that_has_a_token(desk: Desk,
     assert "would open port 5432 to any node called anna-mac" in desk.run("plan").out
 
     assert desk.run("apply --yes").status == 1
-    assert (db1.settings["WESHER_ALLOW"], db1.settings["WESHER_GUESTS"]) == ("hub1:5432", "")
+    assert (db1.settings["WESHER_ALLOW"], db1.settings.get("WESHER_GUESTS")) == ("hub1:5432", None)
 
 
 # --- Brief answers

@@ -88,7 +88,7 @@ def test_a_node_does_not_inherit_the_rights_of_a_revoked_guest(desk: Desk, *, is
     desk.run("revoke ci-7 --yes")
     if not is_hub_down:
         assert "the node ci-7 would get" in desk.run("apply --yes").screen
-    assert (db1.settings["WESHER_GUESTS"], db1.settings["WESHER_ALLOW"]) == ("", "anna:22")
+    assert (db1.settings.get("WESHER_GUESTS"), db1.settings["WESHER_ALLOW"]) == (None, "anna:22")
 
 
 def test_a_hub_that_is_this_computer_needs_no_endpoint_if_it_has_one_public_address(desk: Desk) -> None:

@@ -165,8 +165,8 @@ def test_a_node_that_missed_the_removal_neither_passes_on_his_revocations_nor_ho
     "command", ["owners replace", "add db2=spare", "address db1 10.70.0.9", "invite --for 'ci-*' --range 10.70.0.0/17"]
 )
 def test_yes_accepts_no_warning_about_a_signature(desk: Desk, command: str, has_terminal: bool) -> None:
-    db1, db2 = desk.network.hosts.values()
-    db1.others = [Member(name=Name("away"), state="left", address=ip_address("10.70.0.9"))]
+    db2 = desk.network.hosts["db2"]
+    db2.others = [Member(name=Name("away"), state="left", address=ip_address("10.70.0.9"))]  # db1 would refuse it
     db2.lie_about_itself(address=ELSEWHERE)
     plant(desk, certificate_statement("db2", db2.key, db2.gossip_key, ELSEWHERE))
     desk.add_new_host("spare")

@@ -184,6 +184,7 @@ def test_a_token_gains_nothing_from_a_rule_for_a_guest(desk: Desk) -> None:
     set_up(desk)
     gate1 = desk.network.hosts["gate1"]
     gate1.settings |= {"WESHER_ALLOW": "weber-phone:8022,weber-*:8443", "WESHER_GUESTS": "weber-phone=10.63.0.5"}
+    gate1.settings["WESHER_ACCEPT_ROUTES"] = "10.63.0.0/22=hub1"
     screen = decline(desk, invite(desk))
     assert find_rows(screen, "gate1", "8443")
     assert not find_rows(screen, "gate1", "8022")

@@ -134,7 +134,7 @@ def test_a_guest_that_was_set_by_hand_loses_the_rights_of_its_name(desk: Desk, n
     assert desk.run("plan").status in (4, 6)
 
     paste_fixes(desk, desk.run("apply"), host)
-    assert host.settings["WESHER_GUESTS"] == ""
+    assert not host.settings.get("WESHER_GUESTS")
     desk.succeed("plan")
 
 

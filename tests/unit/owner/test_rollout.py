@@ -15,9 +15,8 @@ from tests.lab import pages
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, make_key
 from wesher.common.config.options import describe_value
-from wesher.common.policy.method import Method
 from wesher.common.rpc import protocol
-from wesher.common.rpc.protocol import Guest, Health, Member, Refusal
+from wesher.common.rpc.protocol import Health, Member, Refusal
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 from wesher.owner.survey import inquiry
@@ -198,7 +197,7 @@ def test_the_guide_shows_a_real_plan(desk: Desk) -> None:
     desk.append(earlier)
     desk.succeed("apply")
     desk.append(last)
-    desk.network.hosts["db1"].method = Method.IN_PLACE
+    desk.network.hosts["db1"].can_reload = True
     assert f"$ wesher-owner plan\n{desk.run('plan').out}" in pages.MANAGE.list_blocks("text")
 
 
@@ -252,8 +251,8 @@ def test_access_combines_each_nodes_rules_with_the_others_guests(desk: Desk) -> 
     gw1, web1 = desk.own("gw1", "web1")
     gw1.settings["WESHER_ALLOW"] = "web*:80,web1+tv:192.168.7.0/24:443"
     web1.settings["WESHER_ACCEPT_ROUTES"] = "192.168.7.0/24"
-    gw1.guests = [Guest(name=Name("tv"), reach=(ip_network("192.168.7.5"),))]
-    web1.guests = [Guest(name=Name("phone"), reach=(NET,))]
+    gw1.add_guest_by_hand("tv", reach=[ip_network("192.168.7.5")])
+    web1.add_guest_by_hand("phone")
     assert [(*one.values(),)[:5] for one in json.loads(desk.succeed("access --json").out)["rules"]] == [
         ("gw1", None, "80", "web*", ["web1", "phone (guest of web1)"]),
         ("gw1", "192.168.7.0/24", "443", "web1+tv", ["web1", "tv (its own guest)"]),
@@ -311,7 +310,7 @@ def test_a_node_that_missed_an_owners_removal_fails_the_checks_until_the_fix_is_
     ],
 )
 def test_a_plan_names_only_what_is_new(desk: Desk, old: str, new: str, effects: list[str]) -> None:
-    desk.own("web1", "web2", "db1")[2].settings["WESHER_ALLOW"] = old
+    desk.own("web1", "web2", "db1")[2].settings |= {"WESHER_ALLOW": old, "WESHER_ROUTES": "192.168.7.0/24"}
     desk.append(f'allow = "{new}"')
     assert json.loads(desk.run("plan --json").out)["nodes"][0]["effects"] == effects
 
@@ -320,7 +319,7 @@ def test_plan_and_access_say_whom_a_gateways_rule_lets_into_its_subnet(desk: Des
     """The routes were set by hand, and the guest may only reach one host there."""
     mon1, gw1 = desk.own("mon1", "gw1")
     gw1.settings |= {"WESHER_ROUTES": "192.168.7.0/24=192.168.7.1", "WESHER_ALLOW": "none"}
-    mon1.guests = [Guest(name=Name("phone"), reach=(ip_network("192.168.7.5"),))]
+    mon1.add_guest_by_hand("phone", reach=[ip_network("192.168.7.5")])
     desk.append('allow = ["mon1:192.168.7.0/24:9100"]')
     assert re.search(r"opens port 9100 .*192\.168\.7\.0/24", desk.succeed("apply gw1").screen)
     assert re.search(r"192\.168\.7\.0/24 +9100 .*phone", desk.succeed("access gw1").out)

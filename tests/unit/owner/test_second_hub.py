@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -293,7 +293,7 @@ def test_why_follows_the_tunnel_in_use_unless_told_otherwise(office: Office) -> 
     for host in office.desk.network.hosts.values():
         host.examine = lambda _: Steps(steps=(ReportedStep(name="service", state="ok", text=""),))
     assert find_hub() == "hub1"
-    office.hub2.guests = [replace(guest, last_handshake_s=30) for guest in office.hub2.guests]
+    office.hub2.handshake_at = 1
     assert (find_hub(), find_hub("--via hub1")) == ("hub2", "hub1")
     assert "--via hub1" in office.desk.succeed("why bob-phone web1:443").out
 

@@ -17,7 +17,7 @@ from wesher.common.admission.fingerprint import make_fingerprint
 from wesher.common.admission.token import decode_token, encode_token
 from wesher.common.config.options import describe_value
 from wesher.common.mesh_file.inventory import OwnerEntry
-from wesher.common.rpc.protocol import Facts, GetFacts, Guest, Member, Token, decode, encode
+from wesher.common.rpc.protocol import Facts, GetFacts, Member, Token, decode, encode
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 from wesher.owner.signing.token_ranges import choose_range
@@ -135,7 +135,7 @@ def test_a_revocation_is_repeated_if_the_only_node_that_got_it_has_kept_it(desk:
 def test_a_revocation_mentions_guests_only_if_there_are_any(desk: Desk) -> None:
     db1, *_ = desk.own("db1", "web1", "web2")
     assert "guest" not in desk.succeed("revoke web1").screen
-    db1.guests = [Guest(name=Name("phone"), reach=(NET,))]
+    db1.add_guest_by_hand("phone")
     assert "phone" in desk.succeed("revoke web2").screen
 
 

@@ -45,7 +45,7 @@ def test_a_hub_that_answers_for_the_wrong_mesh_confirms_no_revocation(desk: Desk
     done = desk.run("revoke bob-phone --yes")
     assert (done.status, "may STILL have access" in done.screen, "`unit`" in done.screen) == (1, True, True)
     assert "never will again" not in done.screen
-    assert not desk.network.hosts["web1"].settings["WESHER_GUESTS"]
+    assert "WESHER_GUESTS" not in desk.network.hosts["web1"].settings
 
 
 @pytest.mark.parametrize("mesh", OTHER_MESHES)

@@ -120,7 +120,7 @@ class Site:
         hosts["root@thief"] = self.web1
         hosts[destination] = hosts.pop("app1")
         for hop in ("thief", "gate", "192.0.2.7", overlay):
-            hosts.setdefault(hop, FakeHost(hop, self.desk.network, is_joined=False))
+            hosts.setdefault(hop, FakeHost(hop, self.desk.network, self.desk.hosts_directory / hop, is_joined=False))
         self.app1.is_container = shape.keys == CONTAINER
 
         text = self.desk.file.read_text().replace('ssh = "web1"', 'ssh = "root@thief"')

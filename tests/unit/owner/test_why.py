@@ -24,7 +24,7 @@ from wesher.common.rpc.diagnosis import (
     ReportedStep,
     Steps,
 )
-from wesher.common.rpc.protocol import Facts, Member
+from wesher.common.rpc.protocol import CutOffGuests, Facts, Member, ServeGuests
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
@@ -164,16 +164,21 @@ def test_an_assertion_that_would_refuse_the_fix_is_named(team: Team) -> None:
     assert team.why("anna-mac db1:5433") == (4, "db1", expect_cause(Fault.FILE_LACKS_RULE))
 
 
-@pytest.mark.parametrize("variable", ["WESHER_GUESTS", "WESHER_ACCEPT_ROUTES"])
-def test_a_rule_is_not_enough_on_a_node_that_does_not_know_the_guest(team: Team, variable: str) -> None:
-    team.db1.settings[variable] = ""
+@pytest.mark.parametrize("variables", ["WESHER_GUESTS", "WESHER_GUESTS WESHER_ACCEPT_ROUTES"])
+def test_a_rule_is_not_enough_on_a_node_that_does_not_know_the_guest(team: Team, variables: str) -> None:
+    team.db1.settings |= dict.fromkeys(variables.split(), "")
     assert team.why("anna-mac db1:22") == (4, "db1", expect_cause(Fault.NOT_APPLIED))
     team.desk.succeed("apply")
     assert team.why("anna-mac db1:22") == OPEN
 
 
+def test_a_rule_is_not_enough_on_a_node_that_reports_no_route_to_the_guest(team: Team) -> None:
+    team.db1.lie_about_itself(accept_routes="")  # no node starts with guests, but without their network
+    assert team.why("anna-mac db1:22") == (4, "db1", expect_cause(Fault.NOT_APPLIED))
+
+
 def test_a_guest_that_its_node_does_not_serve_needs_an_apply(team: Team) -> None:
-    team.hub1.guests = ()
+    team.hub1.handle(CutOffGuests(keys=(team.hub1.guests[0].public_key,)))
     assert team.why("anna-mac db1:22") == (4, "hub1", expect_cause(Fault.NOT_APPLIED))
     team.desk.succeed("apply")
     assert team.why("anna-mac db1:22") == OPEN
@@ -192,7 +197,9 @@ def test_an_old_checkout_learns_that_its_guest_is_revoked(team: Team, tmp_path_f
 def test_expiry_goes_by_the_hub_and_an_extension_only_needs_an_apply(team: Team) -> None:
     team.change("[anna-mac]", "[anna-mac]\nexpires = 2020-01-01T00:00:00Z")
     assert team.why("anna-mac db1:22") == OPEN
-    team.hub1.guests = [replace(team.hub1.guests[0], expires_at=1577836800, is_expired=True)]
+    interface = team.hub1.guest_interface
+    expired = replace(team.hub1.guests[0], expires_at=1577836800)
+    team.hub1.handle(ServeGuests(net=interface.net, host="192.0.2.1", port=interface.port, guests=(expired,)))
     assert team.why("anna-mac db1:22") == (4, "hub1", expect_cause(Fault.GUEST_EXPIRED))
     team.change("2020-", "2120-")
     assert team.why("anna-mac db1:22") == (4, "hub1", expect_cause(Fault.NOT_APPLIED))

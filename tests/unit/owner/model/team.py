@@ -24,6 +24,7 @@ import pytest
 import tomlkit
 from hypothesis import currently_in_test_context, note
 
+from tests.unit.owner import fake_system
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT
 from tests.unit.owner.model import expiry, meaning, nodes
@@ -121,8 +122,7 @@ class Team:
         self._live = root / "live"
         self._first_days: dict[Setup, World] = {}
 
-        nodes.install(monkeypatch)
-        monkeypatch.setattr(clock, "wall", lambda: nodes.read_clock(self.world.now))
+        monkeypatch.setattr(clock, "wall", lambda: fake_system.read_clock(self.world.now))
         monkeypatch.setattr(ssh, "exchange", self._exchange)
         monkeypatch.setattr(connection, "exchange", self._exchange)
         monkeypatch.setattr(session, "ThreadPoolExecutor", _InOrder)

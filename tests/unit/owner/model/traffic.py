@@ -12,8 +12,9 @@ from itertools import product
 from typing import Any, NamedTuple
 
 from tests.unit.owner.fake_hosts import NET
+from tests.unit.owner.fake_system import RECORD_DIRECTORY
 from tests.unit.owner.model.meaning import PORTS, Right
-from tests.unit.owner.model.nodes import RECORD_DIRECTORY, Node
+from tests.unit.owner.model.nodes import Node
 from tests.unit.owner.model.team import Team
 from wesher.admin.connections.files import State, read_state
 from wesher.admin.connections.identities import Identities

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.common.policy.oracle import is_open_to
-from tests.unit.owner.fake_hosts import report_rules
+from tests.unit.owner.fake_agent import report_rules
 from tests.unit.owner.views.report.company import NET, OFFICE, make_fleet
 from wesher.owner.fleet.members import Silence, Verdict
 from wesher.owner.views.report.devices import Mesh

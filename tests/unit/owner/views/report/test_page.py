@@ -57,7 +57,7 @@ def test_a_dead_node_is_mentioned_once(desk: Desk, hosts: list[FakeHost]) -> Non
         have_say(host, failed="db1", about="db1", broken="db1")
     page = parse(desk.succeed("report").out)
     assert (list_blamed(page), count_paths(page)) == (["db1"], ["1 direct"])
-    assert read(page, "td[@class='unknown']/../th") == ["db1"]
+    assert read(page, "section[@id='access']//td[@class='unknown']/../th") == ["db1"]
     assert desk.run("status").screen.count("misses db1") == 1
     assert [one["state"] for one in json.loads(desk.run("status --json").out)["nodes"][1:]] == ["affected"] * 2
 
@@ -77,14 +77,13 @@ def test_a_failed_login_alone_does_not_mean_that_a_node_is_down(desk: Desk, host
     for host in hosts[:count]:
         host.faults[""] = lambda: TIMED_OUT
     page = parse(desk.succeed("report").out)
-    assert (
-        list_blamed(page) == read(page, "td[@class='unknown']/../th") == [" ".join(one.name for one in hosts[:count])]
-    )
+    unknown = read(page, "section[@id='access']//td[@class='unknown']/../th")
+    assert list_blamed(page) == unknown == [" ".join(one.name for one in hosts[:count])]
     assert page.find(".//use[@href='#DOWN']") is None
 
 
 def test_a_guest_that_was_added_by_hand_needs_attention(desk: Desk, hosts: list[FakeHost]) -> None:
-    hosts[1].guests = [Guest(name=Name("stray"), reach=(NET,))]
+    hosts[1].add_guest_by_hand("stray")
     page = parse(desk.succeed("report").out)
     assert ({*list_blamed(page)}, "stray" in read(page, "section[@id='findings']")[0]) == ({"web1"}, True)
 
@@ -92,7 +91,7 @@ def test_a_guest_that_was_added_by_hand_needs_attention(desk: Desk, hosts: list[
 def test_each_device_is_shown_with_all_its_groups(desk: Desk, hosts: list[FakeHost]) -> None:
     desk.append('["@bob"]\nmembers = ["web1", "bob-*"]\n["@staff"]\nmembers = ["web*", "bob-*"]')
     desk.succeed("guest add bob-phone --via db1 --endpoint 45.33.1.1 --public-key " + "B" * 42 + "A=")
-    hosts[1].guests = [Guest(name=Name("bob-stray"), reach=(NET,))]  # added by hand, so no rule knows its name
+    hosts[1].add_guest_by_hand("bob-stray")  # so no rule knows its name
 
     page = parse(desk.succeed("report").out)
     listed = {entry.split()[0]: re.findall(r"@\w+", entry) for entry in read(page, "section[@id='devices']/div/a")}
@@ -103,7 +102,10 @@ def test_each_device_is_shown_with_all_its_groups(desk: Desk, hosts: list[FakeHo
 
 def test_whatever_a_node_says_stays_text(desk: Desk, hosts: list[FakeHost]) -> None:
     name = Name(EVIL)
-    hosts[0].guests = [Guest(name=name, reach=(NET,)), Guest(name=Name("web1"), reach=())]
+    hosts[0].false_facts["guests"] = (
+        Guest(name=name, reach=(NET,)),
+        Guest(name=Name("web1"), reach=()),
+    )
     hosts[0].others = [Member(name=one, state="alive", token=name, relay=name) for one in (name, Name(""), Name("db1"))]
     waiting = Applicant(name=name, public_key=bytes(32), gossip_key=bytes(32))
     have_say(hosts[0], about=EVIL, broken=f"{EVIL} db1", unsigned=EVIL, applicants=(waiting,))
@@ -139,7 +141,9 @@ def test_one_node_can_neither_blow_up_the_page_nor_crowd_out_the_others(
     names = [Name(f"x{n}-{'<' * 200}") for n in range(2000)]
     nets = [ip_network((11 << 24) + n) for n in range(2000)]
     hosts[0].others = [Member(name=name, state="failed", subnets=(*nets[:8],)) for name in names]
-    hosts[0].guests = [Guest(name=name, reach=(NET, *nets[:8], nets[n // 100])) for n, name in enumerate(names)]
+    hosts[0].false_facts["guests"] = tuple(
+        Guest(name=name, reach=(NET, *nets[:8], nets[n // 100])) for n, name in enumerate(names)
+    )
     allow = write_overlapping_rules(bits)
     routes = tuple(Route(subnet=net, is_healthy=False) for net in nets)
     have_say(hosts[0], about=" ".join(name.raw for name in names), allow=allow, routes=routes)
