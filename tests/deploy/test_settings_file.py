@@ -17,7 +17,17 @@ from tests.lab import until
 from tests.lab.faults import expect_cause
 from tests.lab.mesh import CLUSTER_KEY_TEXT
 from tests.lab.owner import Owner
-from wesher.common.rpc.protocol import Apply, Done, Facts, GetFacts, GetPlan, Plan, Refusal, decode, encode
+from wesher.common.rpc.protocol import (
+    Apply,
+    Done,
+    Facts,
+    GetFacts,
+    Refusal,
+    ReviewSettings,
+    SettingsReview,
+    decode,
+    encode,
+)
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -113,7 +123,9 @@ def test_a_mistake_is_named_and_the_last_good_rules_stay_in_force(fresh: Machine
 def test_the_owner_can_close_a_port_despite_a_mistake(machine: Machine) -> None:
     def ask(request: object) -> Any:
         machine.write("/run/request", encode(request).decode())
-        return decode(machine.run_ok("sh", "-c", "wesher rpc </run/request").encode(), Done, Facts, Plan, Refusal)
+        return decode(
+            machine.run_ok("sh", "-c", "wesher rpc </run/request").encode(), Done, Facts, SettingsReview, Refusal
+        )
 
     start(machine)
     edit(machine, MISTAKES[5])
@@ -121,7 +133,7 @@ def test_the_owner_can_close_a_port_despite_a_mistake(machine: Machine) -> None:
     assert ("WESHER_ALLOW", "web*:5432") in ask(GetFacts(with_agent=False)).settings
 
     values = (("WESHER_ALLOW", "none"),)
-    done = ask(Apply(values=values, digest=ask(GetPlan(values=values)).digest))
+    done = ask(Apply(values=values, digest=ask(ReviewSettings(values=values)).digest))
     assert isinstance(done, Done), done
     assert "@ports_5432" not in list_rules(machine)
     assert machine.run_ok("cat", f"{SETTINGS}.rejected-1") == mistaken

@@ -22,14 +22,14 @@ from tests.deploy.packages import boot_with_packages, install_packages
 from tests.deploy.releases import EARLIER, NOW, RUN, Layers, Way
 from tests.lab import until
 from tests.lab.faults import assert_reports
-from wesher.common.rpc.protocol import GetPlan, encode
+from wesher.common.rpc.protocol import ReviewSettings, encode
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 
 ROUTER, WIKI, STRANGER, CAFE = "192.168.7.1", "192.168.7.20", "45.33.9.9", "192.168.50.1"
 SPLIT: Final = ("accept-routes=192.168.7.0/24", f"split-dns=office.example={ROUTER}")
-PLAN: Final = GetPlan(values=(("WESHER_LOG_LEVEL", "debug"),))
+PLAN: Final = ReviewSettings(values=(("WESHER_LOG_LEVEL", "debug"),))
 
 NETWORKS: Final = f"""
 ip netns add office; ip netns add cafe

@@ -20,7 +20,7 @@ from tests.tools.bench.node import Program
 from tests.tools.bench.table import Result
 from wesher.common.connections.entries import RuleUse, RuleUses
 from wesher.common.mesh_file.inventory import OwnerEntry
-from wesher.common.rpc.protocol import Facts, Health, Member, Plan, Running, encode
+from wesher.common.rpc.protocol import Facts, Health, Member, Running, SettingsReview, encode
 from wesher.common.wording.text import Name
 
 MAX_TIME_S: Final = 60
@@ -145,7 +145,7 @@ def write_hosts(directory: Path, names: list[str], answering: list[str]) -> None
             "GetFacts": Facts(version="1.0.0-1", name=host.name, is_member=True, settings=(), running=running),
             "GetHealth": Health(problems=(), broken=()),
             "GetRuleUses": RuleUses(now=0, uses=(RuleUse(rule="node1*:22", idle_since=0),)),
-            "GetPlan": Plan(present=(("WESHER_ALLOW", ""),), digest="0" * 64),
+            "GetPlan": SettingsReview(present=(("WESHER_ALLOW", ""),), digest="0" * 64),
         }
         for kind, answer in answers.items():
             (directory / f"{host.name}.{kind}").write_bytes(encode(answer))

@@ -65,10 +65,10 @@ def make_mesh_file(names: Sequence[str], guest_count: int) -> str:
     return "\n".join(lines) + "\n"
 
 
-def make_plan(settings: Mapping[str, str], values: Mapping[str, str]) -> protocol.Plan:
+def make_plan(settings: Mapping[str, str], values: Mapping[str, str]) -> protocol.SettingsReview:
     """Return the plan of a node that has these `settings`, and is to take these `values`."""
     present = tuple((change.option.env_var, change.old) for change in list_changes(settings, values))
-    return protocol.Plan(present=present, digest="0" * 64)
+    return protocol.SettingsReview(present=present, digest="0" * 64)
 
 
 class Fleet:
@@ -160,7 +160,7 @@ class Fleet:
                 return protocol.Health(problems=(), broken=())
             case protocol.Apply():
                 self._settings[name] = dict(request.values)
-            case protocol.GetPlan():
+            case protocol.ReviewSettings():
                 settings = self._settings[name]
                 return make_plan(settings, dict.fromkeys(settings, "") | dict(request.values))
             case protocol.ServeGuests():

@@ -244,7 +244,7 @@ class IrregularFleet(Fleet):
         node = self.nodes[name]
         handlers: dict[str, Callable[[Node, Any], object]] = {
             "GetFacts": self._get_facts,
-            "GetPlan": self._change_settings,
+            "ReviewSettings": self._change_settings,
             "Apply": self._change_settings,
             "Enrol": self._change_settings,
             "Deliver": self._accept,
@@ -302,7 +302,7 @@ class IrregularFleet(Fleet):
 
     def _change_settings(self, node: Node, request: Any) -> object:
         values = dict.fromkeys(node.from_file, "") | dict(request.values)
-        if type(request) is protocol.GetPlan:
+        if type(request) is protocol.ReviewSettings:
             return make_plan(node.settings, values)
         node.settings |= values | dict(getattr(request, "identity", ()))
         node.from_file = tuple(variable for variable, value in request.values if value)

@@ -215,7 +215,7 @@ class FakeHost:
             words = words[:2]
         request = requests.decode_request(data) if words == ["wesher", "rpc"] else None
         if request:
-            line = type(request).__name__
+            line = data.split()[1].decode()  # its kind, as on the wire
         elif "id -u" in words[-1]:
             line = "probe"
         else:

@@ -35,7 +35,7 @@ from wesher.common.host.reader import keep_root
 from wesher.common.output.messages import NeedsForce, NotPossibleInContainer, UserError
 from wesher.common.rpc import protocol
 from wesher.common.rpc.diagnosis import ExamineDevice, ExamineFirewall, ExamineRoute, ExamineService, ExamineTunnel
-from wesher.common.rpc.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
+from wesher.common.rpc.protocol import Apply, Deliver, Done, Enrol, GetHealth, Health, Refusal, ReviewSettings
 from wesher.common.rpc.rules_reports import RulesReports
 from wesher.common.service.systemd import NoUnit
 from wesher.common.wording.advice import adapt_commands
@@ -53,7 +53,7 @@ def answer(unit: str, request: object) -> object:
     # The commands in these texts are for the user to paste on this host.
     if isinstance(reply, Refusal):
         return replace(reply, text=adapt_commands(reply.text))
-    if isinstance(reply, Done | protocol.Plan):
+    if isinstance(reply, Done | protocol.SettingsReview):
         return replace(reply, warnings=tuple(map(adapt_commands, reply.warnings)))
     return reply
 
@@ -124,7 +124,7 @@ _HANDLERS: Final[Mapping[type, _Handler]] = {
     Deliver: _Handler(_deliver),
     protocol.Invite: _Handler(joining.invite),
     protocol.Join: _Handler(joining.join, needs_root=True),
-    GetPlan: _Handler(settings.describe_plan, needs_root=True),
+    ReviewSettings: _Handler(settings.review_settings, needs_root=True),
     Apply: _Handler(settings.apply, needs_root=True),
     Enrol: _Handler(settings.enrol, needs_root=True),
     protocol.RememberGuests: _Handler(remember_guests),

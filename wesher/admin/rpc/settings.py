@@ -36,12 +36,12 @@ from wesher.common.output.messages import CommandError
 from wesher.common.policy.method import Method
 from wesher.common.policy.narrowing import only_narrows
 from wesher.common.rpc import protocol
-from wesher.common.rpc.protocol import Apply, Done, Enrol, GetPlan
+from wesher.common.rpc.protocol import Apply, Done, Enrol, ReviewSettings
 from wesher.common.service.instance import Instance
 from wesher.common.wording.faults import Fault
 
 
-def describe_plan(unit: str, request: GetPlan) -> protocol.Plan:
+def review_settings(unit: str, request: ReviewSettings) -> protocol.SettingsReview:
     """Return the present value of each setting that the request would change, without applying it."""
     if is_in_container():
         variables = read_own_settings(unit).variables
@@ -49,13 +49,15 @@ def describe_plan(unit: str, request: GetPlan) -> protocol.Plan:
         check_changes(variables, values)
         differences = list_differences(variables, values)
         remarks = tuple(review_in_container({**variables, **values}))
-        return protocol.Plan(present=_list_present_values(differences), warnings=remarks, digest=None)
+        return protocol.SettingsReview(present=_list_present_values(differences), warnings=remarks, digest=None)
 
     with _lock_settings(unit) as file:
         proposal = _propose(unit, file, request)._replace(own_logins=request.own_logins)
         warnings = (*_describe_rejection(file, proposal), *_review(proposal, request))
     present = _list_present_values(proposal.changes)
-    return protocol.Plan(present=present, warnings=warnings, digest=proposal.digest, method=_choose_method(proposal))
+    return protocol.SettingsReview(
+        present=present, warnings=warnings, digest=proposal.digest, method=_choose_method(proposal)
+    )
 
 
 def _choose_method(proposal: Proposal) -> Method:
@@ -92,7 +94,7 @@ def apply(unit: str, request: Apply) -> Done:
     return replace(done, warnings=(*rejection, *done.warnings))
 
 
-def _propose(unit: str, file: SettingsFile, request: GetPlan) -> Proposal:
+def _propose(unit: str, file: SettingsFile, request: ReviewSettings) -> Proposal:
     """Work out the request's change. Whatever root has written into the file must not come into force unseen, so a
     mistake or an edit stops any change that doesn't replace it. But narrowing must always work, and then starts from
     the settings in force."""
@@ -141,7 +143,7 @@ def enrol(unit: str, request: Enrol) -> Done:
     return Done(warnings=(*done.warnings, *review_first_rules(proposal)))
 
 
-def _review(proposal: Proposal, request: GetPlan) -> tuple[str, ...]:
+def _review(proposal: Proposal, request: ReviewSettings) -> tuple[str, ...]:
     """Return the warnings about a proposal. Raises CommandError if it would cut off a node, or one of the owner's
     logins that the request doesn't name in `cut_off`."""
     if is_narrowing(proposal):

@@ -2,8 +2,9 @@
 
     wesher-rpc/1 KIND JSON
 
-KIND is the name of a class below. Other lines are ignored, because a login shell may print a greeting. So are unknown
-fields, so a later version can add some; it changes the number only if an earlier one would misunderstand a request.
+KIND is the name of a class below, or its entry in `_WIRE_NAMES`. Other lines are ignored, because a login shell may
+print a greeting. So are unknown fields, so a later version can add some; it changes the number only if an earlier one
+would misunderstand a request.
 
 A node may be hostile, so each field of an answer has a type that checks it (parsing/bounded_json.py).
 """
@@ -371,7 +372,7 @@ class OwnLogin:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GetPlan:
+class ReviewSettings:
     """Ask what would change if the node took `values`, which are what the mesh file has for it. `non_relays` are the
     nodes that the file keeps from relaying.
 
@@ -386,9 +387,9 @@ class GetPlan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
-    """The answer to GetPlan. `present` has the value of each setting that would change, or would start or stop coming
-    from the file. `method` is None if the node doesn't say how it would take them."""
+class SettingsReview:
+    """The answer to ReviewSettings. `present` has the value of each setting that would change, or would start or stop
+    coming from the file. `method` is None if the node doesn't say how it would take them."""
 
     present: Values
     warnings: tuple[Text, ...] = ()
@@ -397,9 +398,9 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Apply(GetPlan):
-    """Carry out a plan. The node refuses unless its plan still has this `digest`. Unless it `may_restart`, it also
-    refuses a change that has come to need a trial, since other nodes may be changing at the same time."""
+class Apply(ReviewSettings):
+    """Make a reviewed change. The node refuses unless its review still has this `digest`. Unless it `may_restart`, it
+    also refuses a change that has come to need a trial, since other nodes may be changing at the same time."""
 
     digest: Text
     may_open: bool = False
@@ -557,9 +558,17 @@ class Trying:
     address: Address | None = None
 
 
+_WIRE_NAMES: Final[dict[type, str]] = {ReviewSettings: "GetPlan", SettingsReview: "Plan"}
+"""The kinds that every release knows by another name than their class has."""
+
+
+def _name_kind(kind: type) -> str:
+    return _WIRE_NAMES.get(kind, kind.__name__)
+
+
 def encode(message: object) -> bytes:
     """Return the line for `message`, which is one of the dataclasses of a request or an answer."""
-    kind = type(message).__name__
+    kind = _name_kind(type(message))
     body = json.dumps(to_json(message))
     return _PREFIX + f"{kind} {body}\n".encode("ascii")
 
@@ -571,7 +580,7 @@ def decode(output: bytes, *kinds: type) -> Any:
     (message,) = messages  # raises ValueError for none or several
     kind_name, body = message
 
-    kinds_by_name = {kind.__name__.encode("ascii"): kind for kind in kinds}
+    kinds_by_name = {_name_kind(kind).encode("ascii"): kind for kind in kinds}
     if kind_name not in kinds_by_name:
         raise ValueError("an unexpected message")
     return parse_json(body, kinds_by_name[kind_name])

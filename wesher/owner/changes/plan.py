@@ -19,7 +19,7 @@ from wesher.common.node_config.config import NodeConfig, list_exit_guests, read_
 from wesher.common.node_config.narrowing import Spared, narrow
 from wesher.common.policy.grants import Grant, Target
 from wesher.common.policy.method import Method
-from wesher.common.rpc.protocol import Apply, Facts, GetPlan
+from wesher.common.rpc.protocol import Apply, Facts, ReviewSettings
 from wesher.owner.changes import conflicts
 from wesher.owner.changes.desired import desire, desire_node, leave_out_guests, list_exit_nodes
 from wesher.owner.changes.keys import KeyDelivery, plan_key_delivery
@@ -69,7 +69,7 @@ class Review:
     method     how it will take them
     """
 
-    request: GetPlan
+    request: ReviewSettings
     change: SettingsChange
     digest: str | None
     method: Method

@@ -17,7 +17,7 @@ from wesher.common.policy.method import Method
 from wesher.common.policy.narrowing import check_access_settings, leaves_open
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc import protocol
-from wesher.common.rpc.protocol import Apply, Facts, GetPlan
+from wesher.common.rpc.protocol import Apply, Facts, ReviewSettings
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.lockout import LockoutCheck
@@ -89,7 +89,7 @@ class Fallback:
         self.sender.session.add_failure(name, error)
         self.left_open.append(name)
 
-    def _ask_for_review(self, host: Host) -> tuple[list[Request], protocol.Plan]:
+    def _ask_for_review(self, host: Host) -> tuple[list[Request], protocol.SettingsReview]:
         """Have the node check its interim settings. Return the requests that put them in force, and the node's answer.
         Raises HostError if the node refuses.
 
@@ -106,7 +106,9 @@ class Fallback:
         logins = self.lockout_check.list_logins(node)
 
         # With the review's digest, the node refuses the request if it would no longer do what was reviewed.
-        review = host.ask(GetPlan(values=values, cut_off=cut_off, own_logins=logins), protocol.Plan, TEST_TIMEOUT_S)
+        review = host.ask(
+            ReviewSettings(values=values, cut_off=cut_off, own_logins=logins), protocol.SettingsReview, TEST_TIMEOUT_S
+        )
         reviewed = Apply(values=values, cut_off=cut_off, own_logins=logins, digest=review.digest or "")
         return list_requests(node, change.present, change.interim, reviewed=reviewed), review
 

@@ -13,7 +13,7 @@ from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.method import Method
 from wesher.common.rpc import protocol
-from wesher.common.rpc.protocol import GetPlan
+from wesher.common.rpc.protocol import ReviewSettings
 from wesher.common.wording.text import Name
 from wesher.owner.changes.lockout import LockoutCheck
 from wesher.owner.changes.plan import IDLE_ASSERTION, Plan, Review, Scope, diff
@@ -109,16 +109,16 @@ def _collect_reviews(session: Session, plan: Plan, names: Collection[str]) -> di
     lockout_check = LockoutCheck(fleet, plan.scope.cut_off)
     requests = {}
     for name in names:
-        requests[name] = GetPlan(
+        requests[name] = ReviewSettings(
             values=tuple(file.select(name).items()),
             non_relays=non_relays,
             cut_off=tuple(plan.scope.cut_off),
             own_logins=lockout_check.list_logins(fleet.facts[name]),
         )
 
-    def ask(host: Host) -> protocol.Plan:
+    def ask(host: Host) -> protocol.SettingsReview:
         """Return the node's review of its new settings. Raises HostError if it has settings that we can't read."""
-        answer = host.ask(requests[host.name], protocol.Plan, TEST_TIMEOUT_S)
+        answer = host.ask(requests[host.name], protocol.SettingsReview, TEST_TIMEOUT_S)
         old_settings = Settings(dict(answer.present))  # the node's current values of the settings that would change
         has_unknown_setting = any(variable not in BY_VARIABLE for variable in old_settings)
         # Access rules that we can't read may be replaced by the file's, but not dropped because the file has none.

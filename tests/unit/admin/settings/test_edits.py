@@ -14,7 +14,7 @@ from wesher.admin.rpc import facts, requests
 from wesher.admin.settings import narrowing, planning
 from wesher.admin.settings.file import SettingsFile
 from wesher.common.config.changes import mark
-from wesher.common.rpc.protocol import Apply, Done, GetPlan, Refusal
+from wesher.common.rpc.protocol import Apply, Done, Refusal, ReviewSettings
 from wesher.common.service import instance, systemd
 from wesher.common.service.instance import Instance
 from wesher.common.wording.faults import Fault
@@ -69,7 +69,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 def apply(allow: str) -> Any:
     values = (("WESHER_ALLOW", allow),)
-    plan: Any = requests.answer("wesher", GetPlan(values=values))
+    plan: Any = requests.answer("wesher", ReviewSettings(values=values))
     if isinstance(plan, Refusal):
         return plan
     return requests.answer("wesher", Apply(values=values, digest=plan.digest))

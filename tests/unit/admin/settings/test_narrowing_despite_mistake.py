@@ -10,7 +10,7 @@ import pytest
 from wesher.admin.rpc import facts, requests
 from wesher.admin.settings import planning
 from wesher.common.config.changes import mark
-from wesher.common.rpc.protocol import Apply, Done, GetPlan, Refusal
+from wesher.common.rpc.protocol import Apply, Done, Refusal, ReviewSettings
 from wesher.common.service import instance
 from wesher.common.service.instance import Instance
 
@@ -33,7 +33,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def apply(allow: str) -> Any:
     values = (("WESHER_ALLOW", allow),)
-    plan: Any = requests.answer("wesher", GetPlan(values=values))
+    plan: Any = requests.answer("wesher", ReviewSettings(values=values))
     if isinstance(plan, Refusal):
         return plan
     return requests.answer("wesher", Apply(values=values, digest=plan.digest))

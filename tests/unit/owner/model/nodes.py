@@ -160,7 +160,7 @@ class Node(FakeHost):
             self._check_is_done(request)
         if isinstance(answer, protocol.Done) and isinstance(request, protocol.Apply):
             self._check_method(request, old_settings, has_restarted=self.restarts > old_restarts)
-        if isinstance(answer, protocol.Plan):
+        if isinstance(answer, protocol.SettingsReview):
             self.promised = answer.method
         if isinstance(answer, protocol.Facts) and self.trouble is Trouble.INVENTS_REVOCATIONS:
             keys = tuple(parse_public_key(device.key) for device in self.slandered)

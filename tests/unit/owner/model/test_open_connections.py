@@ -14,7 +14,7 @@ from tests.unit.owner.model.nodes import Node, Trouble
 from tests.unit.owner.model.team import Setup, Team
 from tests.unit.owner.model.test_against_a_model import Promises
 from wesher.admin.settings.clients import Client
-from wesher.common.rpc.protocol import GetPlan, OwnLogin, Plan, Refusal, decode, encode
+from wesher.common.rpc.protocol import OwnLogin, Refusal, ReviewSettings, SettingsReview, decode, encode
 
 WEBS_RULE = ToggleRule("db*", "web*:5432")
 
@@ -87,9 +87,9 @@ def test_a_node_protects_a_login_whose_source_only_it_can_name(history: Promises
     team.succeed("anna", f"apply --yes {GATEWAY} --cut-off ci-7")
 
 
-@pytest.mark.parametrize(("own_logins", "kind"), [(None, Refusal), ((), Plan)])
+@pytest.mark.parametrize(("own_logins", "kind"), [(None, Refusal), ((), SettingsReview)])
 def test_a_node_protects_every_connection_unless_it_is_told_the_logins(
     db1: Node, own_logins: tuple[OwnLogin, ...] | None, kind: type
 ) -> None:
-    request = GetPlan(values=(("WESHER_ALLOW", "anna-*:22"),), own_logins=own_logins)
-    assert isinstance(decode(db1.run(["wesher", "rpc"], encode(request)).output, Plan, Refusal), kind)
+    request = ReviewSettings(values=(("WESHER_ALLOW", "anna-*:22"),), own_logins=own_logins)
+    assert isinstance(decode(db1.run(["wesher", "rpc"], encode(request)).output, SettingsReview, Refusal), kind)
