@@ -9,6 +9,7 @@ The functions raise ValueError if one of the settings that decide about access i
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from privhelper.bounds import Network
@@ -58,7 +59,6 @@ def narrow(present: Settings, wanted: Settings) -> dict[str, str]:
     check_access_settings(present, wanted)
     before = Policy.of(present)
     after = Policy.of(wanted)
-    common = before.intersect(after)
 
     # A route that overlaps a wanted one is being resized rather than removed. Keep it, because the remaining guests
     # still need it.
@@ -71,6 +71,13 @@ def narrow(present: Settings, wanted: Settings) -> dict[str, str]:
     for route in present.accept_routes:
         if route.network not in before.guest_nets or _overlaps(route.network, wanted_subnets):
             accepted.append(route)
+
+    # A node refuses a guest that it has no route to, as when it starts or stops being that guest's hub.
+    routed_nets = [route.network for route in (*routes, *accepted)]
+    routed_guests = tuple(guest for guest in after.guests if any(guest.address in net for net in routed_nets))
+    if len(routed_guests) < len(after.guests):
+        after = replace(after, guests=routed_guests)
+    common = before.intersect(after)
 
     changes = _keep_only(present, "guests", common.guests)
     changes |= _keep_only(present, "routes", routes)

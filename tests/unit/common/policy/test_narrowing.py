@@ -109,3 +109,16 @@ def test_only_the_networks_that_may_enter_both_before_and_after_are_kept() -> No
     assert narrowed == {"WESHER_FORWARD_FROM": "192.168.7.0/25"}
     assert [only_narrows(present, new) for new in (narrowed, Settings(), wanted)] == [True, True, False]
     assert narrow(narrowed, present) == {}
+
+
+HUB = Settings({**GUESTS.variables, "WESHER_ACCEPT_ROUTES": "192.168.9.0/24", "WESHER_ROUTES": "172.27.80.0/22"})
+
+
+@pytest.mark.parametrize(("old", "new"), [(GUESTS, HUB), (HUB, GUESTS)], ids=["next hub", "former hub"])
+def test_a_node_takes_the_narrowing_of_a_move_to_another_hub(old: Settings, new: Settings) -> None:
+    present = OWNER | old.variables | {"WESHER_ALLOW": "anna:22,web1:80"}
+    changes = narrow(present, OWNER | new.variables)
+
+    check_changes(present, changes)
+    assert only_narrows(present, present | changes)
+    assert (changes["WESHER_ALLOW"], changes["WESHER_GUESTS"]) == ("none", "")

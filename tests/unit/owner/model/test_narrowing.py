@@ -16,15 +16,17 @@ from tests.unit.owner.model.expiry import FIRST_DAY, NEVER
 from tests.unit.owner.model.meaning import HUB, OFFICE, Device, Right, Served, Tables, list_actual_rights
 from tests.unit.owner.model.team import FIRST_FILE, HOSTS
 from wesher.common.admission.encoding import encode_key
+from wesher.common.config.changes import check_settings
 from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file
 from wesher.common.node_config.config import NodeConfig
 from wesher.common.node_config.narrowing import Spared, narrow
 from wesher.common.policy.exit_filter import ExitFilter
-from wesher.common.policy.narrowing import ACCESS_SETTINGS, leaves_open
+from wesher.common.policy.narrowing import ACCESS_SETTINGS, leaves_open, only_narrows
 from wesher.owner.fleet.guests import select_hub
 
 NOW: Final = FIRST_DAY.timestamp()
 OWNER: Final = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER anna"
+JOINED: Final = {"WESHER_OWNER": OWNER.split()[1], "WESHER_OVERLAY_NET": "10.70.0.0/16"}
 
 some_edits: Final = st.lists(edits | st.sampled_from(REMOVALS), max_size=4)
 
@@ -81,6 +83,10 @@ def test_it_allows_only_what_both_files_do_and_twice_is_like_once(first: list[Ed
     present = configure(old_file)
     wanted = configure(edit(old_file, second))
     interim = {name: narrow(present[name], wanted[name], Spared(), NOW) for name in HOSTS}
+
+    for name in HOSTS:  # or the node would refuse it
+        assert only_narrows(present[name].settings, interim[name].settings)
+        check_settings({**interim[name].settings.variables, **JOINED})
 
     assert list_rights(interim) <= list_rights(present)
     if not any(leaves_open(interim[name].settings, wanted[name].settings) for name in HOSTS):
