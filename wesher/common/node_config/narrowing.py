@@ -93,7 +93,7 @@ def _narrow_hub(present: Hub, wanted: NodeConfig, spared: Collection[Guest], now
         if policy.list_grants(FromGuest(old.name.raw)) != policy.list_grants(FromGuest(new.name.raw)):
             continue
 
-        # Not a copy of `old`, so that a right which isn't named here is withdrawn.
+        # Not a copy of `old`, so that a right which isn't named here is taken away.
         guest = Guest(
             name=old.name,
             address=old.address,
