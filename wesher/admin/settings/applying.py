@@ -114,7 +114,7 @@ def describe_restart(
 
 
 def _affects_forwarding(proposal: Proposal) -> bool:
-    """The forwarding rules depend on the networks behind this node and, if it has guests, on the access rules."""
+    """The forwarding rules depend on the subnets of this node and, if it has guests, on the access rules."""
     if "WESHER_ROUTES" in proposal.changed or "WESHER_FORWARD_FROM" in proposal.changed:
         return True
     return ALLOW in proposal.changed and os.path.exists(GUESTS_FILE)

@@ -104,7 +104,7 @@ class Instance:
         return f"/run/wesher{self._suffix}.lock"
 
     def read_file(self) -> str:
-        """Return the text of the settings file. Raises as `read_env_file` does, and BadSettingsFile also if its options
+        """Return the text of the settings file. Raises as `read_env_file` does, and BadSettingsFile if its options
         contradict each other, unless the units may supply what is missing."""
         text = read_env_file(self.settings_file)
         conflict = _find_conflict(text)
