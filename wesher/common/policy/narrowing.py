@@ -73,7 +73,7 @@ def narrow(present: Settings, wanted: Settings) -> dict[str, str]:
             accepted.append(route)
 
     # A node refuses a guest that it has no route to, as when it starts or stops being that guest's hub.
-    routed_nets = [route.network for route in (*routes, *accepted)]
+    routed_nets = [route.network for route in routes] + [route.network for route in accepted]
     routed_guests = tuple(guest for guest in after.guests if any(guest.address in net for net in routed_nets))
     if len(routed_guests) < len(after.guests):
         after = replace(after, guests=routed_guests)
