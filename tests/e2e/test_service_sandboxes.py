@@ -36,7 +36,7 @@ RECORDER_PACKAGES: Final = {"recorder", "common", "warden"}
 RECORDER_MODULES: Final = {
     *("admin.connections.files", "admin.connections.identities", "admin.guests.tunnels"),
     *("gateway.kernel_routes", "gateway.roster"),
-    *("launcher.wireguard.access_matches", "launcher.wireguard.recorded_names"),
+    *("launcher.firewall.access_matches", "launcher.names.recorded_names"),
 }
 WATCHER_PACKAGES: Final = {"gateway", "common", "warden"}
 MOST_RECORDER_LINES: Final = 13_000
